@@ -14,8 +14,8 @@
 use std::time::{Duration, Instant};
 
 use warren_testkit::{
+    faults::netns::{Bbr, LinkProfile, run_isolated},
     history::EditorLoad,
-    netns::{Bbr, LinkProfile, run_isolated},
     requirements::{Requirement, require},
 };
 

@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use warren_testkit::{
-    netns::{Bbr, LinkProfile},
+    faults::netns::{Bbr, LinkProfile},
     requirements::{self, Requirement},
 };
 

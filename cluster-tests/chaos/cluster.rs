@@ -16,11 +16,10 @@ use std::{
 
 use warren_testkit::{
     AgentProcess, GROUP, Relay, Site,
+    faults::{netns::Wan, relay},
     history::ConfigEditors,
     http,
     load::{BulkTarget, InteractiveTarget},
-    netns::Wan,
-    relay,
     rpc::admin::{ConfigDocument, GetConfigRequest, RevisionResponse, SetConfigRequest},
     target,
 };

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use warren_testkit::relay::{CloseMode, Direction};
+use warren_testkit::faults::relay::{CloseMode, Direction};
 
 /// The affected member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_testkit::{load::SeededRng, relay::CloseMode};
+use warren_testkit::{faults::relay::CloseMode, load::SeededRng};
 
 use super::{
     Options,

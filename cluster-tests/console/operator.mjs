@@ -1,4 +1,4 @@
-// An operator's whole job, done in the console: `node operator.mjs SETTINGS`. Run by `scenarios/console_operator.rs`.
+// An operator's whole job, done in the console: `node operator.mjs SETTINGS`. Run by `scenarios/api/console_operator.rs`.
 
 import assert from 'node:assert/strict';
 import { browser, page, pageErrors, sentRequests } from './operator/browser.mjs';

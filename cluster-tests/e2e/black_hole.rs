@@ -8,8 +8,8 @@ use std::{
 
 use warren_testkit::{
     Site, assert_holds, eventually,
+    faults::netns::{self, Firewall},
     load::{self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes},
-    netns::{self, Firewall},
 };
 
 use crate::resume::print_summary;

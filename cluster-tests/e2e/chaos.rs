@@ -5,8 +5,8 @@ use std::{process::ExitCode, time::Duration};
 use clap::Parser;
 use warren_cluster_tests::chaos::{self, LossyUplink, Options};
 use warren_testkit::{
+    faults::netns::{Bbr, LinkProfile},
     load::seed_from_env,
-    netns::{Bbr, LinkProfile},
 };
 
 #[derive(Debug, Parser)]

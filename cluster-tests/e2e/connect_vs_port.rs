@@ -10,7 +10,7 @@ use std::{
 
 use warren_testkit::{
     LaunchEnv, Process, Relay, Site, caller,
-    netns::{self, Lan},
+    faults::netns::{self, Lan},
     target,
 };
 

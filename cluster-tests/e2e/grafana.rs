@@ -19,9 +19,9 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Relay, Site, assert_holds, caller, http,
-    netns::{self, Firewall},
-    target,
+    ExtraGateway, LaunchEnv, Postgres, Relay, Site, assert_holds, caller,
+    faults::netns::{self, Firewall},
+    http, target,
     thread_group::ThreadGroup,
 };
 

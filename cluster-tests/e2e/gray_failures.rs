@@ -11,7 +11,7 @@ use std::{
 
 use clap::{Parser, ValueEnum};
 use warren_testkit::{
-    netns::{self, Host, Lan},
+    faults::netns::{self, Host, Lan},
     requirements::{Requirement, require},
     wait::sleep_until,
 };

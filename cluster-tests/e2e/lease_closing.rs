@@ -12,7 +12,7 @@ use std::{
 
 use warren_testkit::{
     ExtraGateway, Postgres, Relay, Site, caller, eventually,
-    relay::Direction,
+    faults::relay::Direction,
     rpc::{
         RpcClient,
         admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},

@@ -12,7 +12,7 @@ use std::{
 
 use warren_testkit::{
     MariaDb, Postgres, Site,
-    netns::{self, Lan},
+    faults::netns::{self, Lan},
 };
 
 use crate::process::{combined_output, path_str};

@@ -15,9 +15,8 @@ use std::{
 
 use serde_json::json;
 use warren_testkit::{
-    Site, caller,
-    connect_load::{ConnectAttempt, ConnectLoad},
-    eventually, http,
+    Site, caller, eventually, http,
+    load::connect_load::{ConnectAttempt, ConnectLoad},
     rpc::{
         RpcClient,
         admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use warren_testkit::{
     Site, eventually,
+    faults::relay::CutScope,
     load::{
         self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveSummary, InteractiveTarget,
         TransferSizes,
     },
-    relay::CutScope,
 };
 
 /// Number of bulk sessions.

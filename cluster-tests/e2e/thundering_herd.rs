@@ -11,7 +11,7 @@ use std::{
 };
 
 use clap::Parser;
-use warren_testkit::{Site, assert_holds, connect_load::ConnectLoad, eventually, http, target};
+use warren_testkit::{Site, assert_holds, eventually, http, load::connect_load::ConnectLoad, target};
 
 mod noisy_neighbor;
 

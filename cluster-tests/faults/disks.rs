@@ -7,9 +7,9 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, assert_holds, caller,
-    disk::{FsyncFault, SmallDisk},
-    eventually, http, target,
+    Site, assert_holds, caller, eventually,
+    faults::disk::{FsyncFault, SmallDisk},
+    http, target,
 };
 
 use super::{

@@ -5,7 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{GROUP, Site, caller, connect_load::ConnectLoad, eventually, rpc::RpcError, target};
+use warren_testkit::{
+    GROUP, Site, caller, eventually, load::connect_load::ConnectLoad, rpc::RpcError, target,
+};
 
 use super::{
     Recorder,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, http, relay::CloseMode, target};
+use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, faults::relay::CloseMode, http, target};
 
 use super::{
     Recorder,

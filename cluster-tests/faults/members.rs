@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use warren_testkit::{
-    GROUP, Site, assert_holds, caller,
-    connect_load::{ConnectAttempt, ConnectLoad},
-    eventually, netns, target,
+    GROUP, Site, assert_holds, caller, eventually,
+    faults::netns,
+    load::connect_load::{ConnectAttempt, ConnectLoad},
+    target,
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::{assert_holds, caller, eventually, netns, target};
+use warren_testkit::{assert_holds, caller, eventually, faults::netns, target};
 
 use super::{
     Recorder,

@@ -2,7 +2,7 @@
 
 use warren_testkit::{
     LaunchEnv, Relay, Site,
-    netns::{Host, Lan},
+    faults::netns::{Host, Lan},
 };
 
 /// A gateway, and agents on separate hosts of a new network. The relay is off, so that a partition between

@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn cases_are_numbered_in_order_and_suite_cases_have_scenarios() {
-        let scenarios = include_str!("../scenarios/faults.rs");
+        let scenarios = include_str!("../scenarios/availability/faults.rs");
         for (row, number) in FAULT_CASES.iter().zip(1..) {
             assert_eq!(row.number, number);
             let Coverage::Measured(trial, _) = &row.coverage else { continue };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::{Site, caller, connect_load::ConnectLoad, eventually, target};
+use warren_testkit::{Site, caller, eventually, load::connect_load::ConnectLoad, target};
 
 use super::{
     Recorder,

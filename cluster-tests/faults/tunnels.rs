@@ -6,12 +6,13 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, assert_holds, caller,
-    connect_load::{ConnectAttempt, ConnectLoad},
-    eventually, http,
-    load::{BulkLoad, BulkSession, BulkTarget, TransferSizes},
-    netns,
-    relay::Direction,
+    Site, assert_holds, caller, eventually,
+    faults::{netns, relay::Direction},
+    http,
+    load::{
+        BulkLoad, BulkSession, BulkTarget, TransferSizes,
+        connect_load::{ConnectAttempt, ConnectLoad},
+    },
     target,
 };
 

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Site, caller, eventually, http, http_app, target, uninterrupted, wait};
+use warren_testkit::{Site, caller, eventually, http, servers::http_app, target, uninterrupted, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLE_PERIOD: Duration = Duration::from_millis(500);

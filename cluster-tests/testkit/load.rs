@@ -6,6 +6,7 @@
 use std::{env, time::Duration};
 
 mod bulk;
+pub mod connect_load;
 mod conversation;
 mod interactive;
 mod pattern;

@@ -16,7 +16,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{LaunchEnv, Process, Relay, eventually, netns, rpc::RpcClient, warren};
+use crate::{LaunchEnv, Process, Relay, eventually, faults::netns, rpc::RpcClient, warren};
 
 /// Longer than a process needs to drain and exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);

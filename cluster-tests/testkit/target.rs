@@ -14,7 +14,7 @@ use std::{
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
-use crate::{netns, uninterrupted};
+use crate::{faults::netns, uninterrupted};
 
 /// A connection attempt that takes longer than this means that the accept queue is full.
 const BACKLOG_FULL_TIMEOUT: Duration = Duration::from_millis(100);

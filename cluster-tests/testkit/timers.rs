@@ -1,4 +1,4 @@
-//! Chooses between the control plane's real waiting periods and short ones. See `warren_core::timing`.
+//! Chooses between the control plane's real waiting periods and short ones. See `warren_core::group::timing`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::net::TcpStream;
-use warren_core::{config::LoginTarget, destination::Target, secret_policy::AuthMethod};
+use warren_core::{config::LoginTarget, net::destination::Target, secret_policy::AuthMethod};
 use warren_net::tls::{CertVerification, TargetTlsError};
 use warren_tunnel::{OpenResult, ResetReason, SessionError, SessionStream};
 

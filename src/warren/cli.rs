@@ -4,9 +4,13 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::{
     commands::{
-        ApiCommand, agents, apply, audit, ca, callers, completion, config, connect, contexts, customers,
-        doctor, drill, events, groups, import, locks, login, man, notifications, readiness_probe, recover,
-        resources, secrets, sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
+        ApiCommand,
+        access::{ca, callers, contexts, locks, login, tokens, users, whoami},
+        agents, apply, config, connect, customers, drill, groups, import,
+        monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
+        resources, secrets, sessions,
+        site::{doctor, recover, site_key},
+        version,
     },
     demo::DemoArgs,
     install::AgentServiceCommand,
@@ -17,8 +21,12 @@ use crate::{
 #[cfg(unix)]
 use crate::install::GatewayServiceCommand;
 
+pub(crate) mod completion;
 pub(crate) mod dispatch;
 pub(crate) mod help;
+pub(crate) mod man;
+pub(crate) mod shell_completion;
+pub(crate) mod value_parsers;
 #[cfg(windows)]
 mod windows_service;
 

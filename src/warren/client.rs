@@ -14,8 +14,10 @@ use warren_tunnel::dial::GatewayChannel;
 use crate::exit::CliError;
 
 mod connection_args;
+pub(crate) mod context_file;
 mod dial;
 mod error;
+pub(crate) mod site_key_pins;
 
 pub(crate) use connection_args::{ConnectionArgs, ConnectionConfig, resolve_token};
 pub(crate) use dial::GatewayDialer;

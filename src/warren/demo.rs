@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::Serialize;
 use tempfile::TempDir;
 use tokio::time::sleep;
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use crate::{
     output::{print, print_stderr},

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use warren_agent::RecoverError;
-use warren_core::config_reader::ConfigError;
+use warren_core::settings::config_reader::ConfigError;
 use warren_gateway::{setup::SetupError, store::StoreError};
 use warren_identity::{CaError, SealError, TokenError};
 

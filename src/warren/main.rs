@@ -19,35 +19,26 @@ use clap::{
     builder::{NonEmptyStringValueParser, Resettable},
     error::ErrorKind,
 };
-use warren_core::timing::Timing;
+use warren_core::group::timing::Timing;
 
 use crate::{cli::Cli, exit::Exit};
 
 mod cli;
 mod client;
 mod commands;
-mod context_file;
 mod demo;
 mod exit;
 mod exit_mapping;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
-mod metrics_catalog;
-mod metrics_server;
-mod otlp;
 mod output;
-mod process_limits;
 mod ready_file;
 mod runtime;
 mod serve;
-mod shell_completion;
 mod signals;
-mod site_key_pins;
-mod status_page;
 mod telemetry;
 #[cfg(test)]
 mod tests;
-mod value_parsers;
 mod views;
 
 // glibc's allocator returns tunnel buffers to the OS and soon faults them in again, which costs about 10% of
@@ -56,7 +47,7 @@ mod views;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    shell_completion::complete(build_command);
+    cli::shell_completion::complete(build_command);
     if let Some(input) = find_non_utf8_input() {
         output::print_stderr(format_args!("error: {input} is not valid UTF-8"));
         return Exit::Usage.into();

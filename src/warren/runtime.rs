@@ -3,7 +3,7 @@
 use std::thread;
 
 use tokio::runtime::{Builder, Runtime};
-use warren_core::threads::ThreadCount;
+use warren_core::settings::threads::ThreadCount;
 
 /// How many tasks run between polls for I/O events. Under bulk load, tasks are always runnable, and Tokio's
 /// default of 61 delayed interactive traffic by several milliseconds.

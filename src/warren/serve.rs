@@ -7,14 +7,16 @@ use std::{
 };
 
 use tokio::sync::watch;
-use warren_core::{status::ConditionSet, trusted_proxies::TrustedProxies};
+use warren_core::{net::trusted_proxies::TrustedProxies, status::ConditionSet};
 
 use crate::{
     exit::CliError,
-    metrics_server::{MetricsServer, MetricsServerGuard},
     ready_file,
-    status_page::StatusSource,
-    telemetry::Telemetry,
+    telemetry::{
+        Telemetry,
+        metrics_server::{MetricsServer, MetricsServerGuard},
+        status_page::StatusSource,
+    },
 };
 
 mod agent;
@@ -23,6 +25,7 @@ mod flags;
 mod gateway;
 #[cfg_attr(not(unix), path = "serve/no_hot_restart.rs")]
 pub(crate) mod hot_restart;
+mod process_limits;
 
 pub(crate) use agent::{overrides_from_site_and_env, run as agent};
 pub(crate) use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};

@@ -13,15 +13,19 @@ use tracing_subscriber::{
     EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
 use warren_agent::LogBuffer;
-use warren_core::{log_format::LogFormat, timing::Timing};
+use warren_core::{group::timing::Timing, settings::log_format::LogFormat};
 
-use crate::{exit::CliError, metrics_catalog, output::supports_color};
+use crate::{exit::CliError, output::supports_color};
 use log_buffer_layer::LogBufferFilter;
 
 mod log_buffer_layer;
 #[cfg(windows)]
 pub(crate) mod log_file;
 mod log_writer;
+pub(crate) mod metrics_catalog;
+pub(crate) mod metrics_server;
+pub(crate) mod otlp;
+pub(crate) mod status_page;
 
 /// Histogram buckets, ranging from a loopback round trip to the longest timeout.
 const BUCKETS_SECONDS: [f64; 16] =

@@ -5,7 +5,7 @@ use std::{fmt, net::SocketAddr};
 use clap::ValueEnum;
 use warren_testkit::{
     GROUP, Process, Site,
-    netns::{Bbr, LinkProfile, Wan, run_isolated},
+    faults::netns::{Bbr, LinkProfile, Wan, run_isolated},
 };
 
 use super::traffic::CountingTarget;

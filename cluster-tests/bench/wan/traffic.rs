@@ -15,7 +15,7 @@ use std::{
 };
 
 use socket2::SockRef;
-use warren_testkit::{netns, wait::sleep_until};
+use warren_testkit::{faults::netns, wait::sleep_until};
 
 use crate::{load::Direction, wire::invalid_data};
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use warren_testkit::{netns::Wan, poll_until, wait::sleep_until};
+use warren_testkit::{faults::netns::Wan, poll_until, wait::sleep_until};
 
 use super::{
     setup::CallerPath,

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use warren_testkit::relay::{CloseMode, Direction};
+use warren_testkit::faults::relay::{CloseMode, Direction};
 
 use super::{ActiveFault, FaultInjector, FaultPhase};
 use crate::chaos::{

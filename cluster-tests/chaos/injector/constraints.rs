@@ -84,7 +84,7 @@ mod tests {
         assert!(!can_start(Fault::LoseQuorum, &[2, 0], &[(Fault::TemporaryAgent, &[])], 3));
         let lost: (Fault, &[usize]) = (Fault::LoseQuorum, &[2, 0]);
         assert!(!can_start(
-            Fault::Cut(Victim::Member(1), warren_testkit::relay::CloseMode::Fin),
+            Fault::Cut(Victim::Member(1), warren_testkit::faults::relay::CloseMode::Fin),
             &[1],
             &[lost],
             3

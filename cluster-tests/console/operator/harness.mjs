@@ -1,4 +1,4 @@
-// The connection to `scenarios/console_operator.rs`, which provides the servers and owns the agents' processes.
+// The connection to `scenarios/api/console_operator.rs`, which provides the servers and owns the agents' processes.
 // Each request is a JSON array on stdout, and its response is a line on stdin.
 
 import { execFile } from 'node:child_process';

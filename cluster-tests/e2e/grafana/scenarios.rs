@@ -10,10 +10,13 @@ use std::{
 
 use serde_json::Value;
 use warren_testkit::{
-    AgentProcess, ExtraGateway, GROUP, assert_holds, caller,
-    disk::{FsyncFault, SmallDisk},
-    eventually, http, http_app,
-    relay::CloseMode,
+    AgentProcess, ExtraGateway, GROUP, assert_holds, caller, eventually,
+    faults::{
+        disk::{FsyncFault, SmallDisk},
+        relay::CloseMode,
+    },
+    http,
+    servers::http_app,
     target,
     tls::AgentCredentials,
     tunnel::{self, Hello, RawTunnel},

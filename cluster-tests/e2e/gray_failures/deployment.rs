@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use tempfile::TempDir;
 use warren_testkit::{
     Site,
-    load_balancer::{LoadBalancer, Program},
-    netns::{self, Host},
+    faults::netns::{self, Host},
+    servers::load_balancer::{LoadBalancer, Program},
 };
 
 /// Each HAProxy process is alone in its network namespace.

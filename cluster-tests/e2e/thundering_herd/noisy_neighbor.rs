@@ -9,9 +9,8 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, assert_holds, caller,
-    connect_load::ConnectLoad,
-    eventually,
+    Site, assert_holds, caller, eventually,
+    load::connect_load::ConnectLoad,
     rpc::admin::{EmptyResponse, UpdateResourceRequest},
     target,
     thread_group::ThreadGroup,

@@ -2,9 +2,11 @@
 
 use warren_core::{
     config::ResourceType,
-    destination::{DestinationPattern, Target as Destination},
     id::{GroupId, Name},
-    resource_hostname::{Domain, HostLabel},
+    net::{
+        destination::{DestinationPattern, Target as Destination},
+        resource_hostname::{Domain, HostLabel},
+    },
 };
 
 use crate::Target;

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde_json::json;
-use warren_core::{sealed_secret_format::SealedSecret, secret_policy::SecretPolicy};
+use warren_core::secret_policy::{SecretPolicy, sealed_secret_format::SealedSecret};
 use warren_identity::{SiteKey, SitePublicKey};
 
 use crate::{

@@ -2,9 +2,9 @@
 
 use std::{fs, time::Duration};
 
-use warren_testkit::{GROUP, Process, Site, caller, connect_load::ConnectLoad, target};
+use warren_testkit::{GROUP, Process, Site, caller, load::connect_load::ConnectLoad, target};
 
-use crate::hot_restart::{
+use crate::lifecycle::hot_restart::{
     STEPS, assert_no_failure, assert_no_identity_event, assert_working, kill_during_upgrade, open_sessions,
     upgrade, wait_for_one_process, write_config,
 };

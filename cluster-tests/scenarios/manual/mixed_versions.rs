@@ -5,7 +5,7 @@
 
 use std::{env, time::Duration};
 
-use warren_testkit::{GROUP, LaunchEnv, Site, caller, connect_load::ConnectLoad, eventually, target};
+use warren_testkit::{GROUP, LaunchEnv, Site, caller, eventually, load::connect_load::ConnectLoad, target};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than an agent needs to drain and exit.

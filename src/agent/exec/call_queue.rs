@@ -6,7 +6,7 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::watch, time::timeout};
-use warren_core::config_reader::format_duration;
+use warren_core::settings::config_reader::format_duration;
 
 use crate::command_spec::CommandLimits;
 

@@ -11,7 +11,10 @@ use hyper::{
     header::{self, HeaderValue},
 };
 use serde_json::{Value, json, value::RawValue};
-use warren_core::{duplicate_keys::find_duplicate_key, id::Name, text_file};
+use warren_core::{
+    id::Name,
+    settings::{duplicate_keys::find_duplicate_key, text_file},
+};
 use warren_protocols::{
     command_result_header::COMMAND_RESULT_HEADER,
     http::{CALLER_HEADER, ERROR_HEADER, error_header_value},

@@ -14,7 +14,7 @@ use std::{
 use aws_lc_rs::digest::{SHA256, digest};
 use cap_std::fs::Dir;
 use serde::{Deserialize, Serialize};
-use warren_core::{id::Name, message_formatting::error_chain, state::FolderIdentity};
+use warren_core::{group::state::FolderIdentity, id::Name, message_formatting::error_chain};
 use warren_identity::owner_only_file::write_private;
 
 use super::{FolderConfig, OpenFolderError, TempFile, is_reserved_temp_name};

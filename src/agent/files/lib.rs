@@ -35,7 +35,7 @@ use tokio::{
     task::spawn_blocking,
     time::timeout,
 };
-use warren_core::{id::Name, state::FolderIdentity};
+use warren_core::{group::state::FolderIdentity, id::Name};
 use warren_protocols::{
     http::{ERROR_HEADER, error_header_value},
     rejection::MAX_MESSAGE_LEN,

@@ -17,30 +17,33 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     bandwidth::DemandReport,
-    group_view::GroupView,
+    group::{
+        membership::MemberRemoval,
+        signed::Signed,
+        signed_config::ConfigUpdate,
+        state::{GroupCommand, Proposal, ProposalRejection, ProposalResult, RequestId},
+        view::GroupView,
+    },
     id::{AgentId, GroupId},
-    membership::MemberRemoval,
-    signed::Signed,
-    signed_config::ConfigUpdate,
-    state::{GroupCommand, Proposal, ProposalRejection, ProposalResult, RequestId},
 };
 
 use crate::{
-    bandwidth_exchange::{self, PeerDemands},
-    config_file,
     error::{JoinError, OpenLogError, ProposeError},
-    join,
-    leader_message_types::LeaderRequest,
-    leader_transfer,
     local_member_state::{CurrentMember, LocalMember, MemberContext},
-    message_limits::SizeLimitedPeerService,
+    membership::join,
     metrics::GROUP_PROPOSALS_TOTAL,
     options::{Options, PeerDialer, Tuning},
-    peer_pool::PeerPool,
-    peer_trust::TrustUpdate,
-    ping, route_to_leader,
-    store::{self, LogLocation},
+    peer::{
+        bandwidth_exchange::{self, PeerDemands},
+        message_limits::SizeLimitedPeerService,
+        ping,
+        pool::PeerPool,
+    },
+    proposals::{leader_message_types::LeaderRequest, route_to_leader},
+    raft::leader_transfer,
+    store::{self, LogLocation, config_file},
     supervisor::Supervisor,
+    trust::peer_trust::TrustUpdate,
     view_publisher::ViewPublisher,
 };
 

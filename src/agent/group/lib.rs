@@ -11,58 +11,31 @@
 //! ```
 //! The `supervisor` module restarts all of this after a failure or an epoch grant.
 //!
-//! Invariant: only `warren_core::state` decides what a proposal changes. This crate orders, stores and
+//! Invariant: only `warren_core::group::state` decides what a proposal changes. This crate orders, stores and
 //! replicates proposals.
 
-mod authorize_proposal;
-mod authorize_raft_rpc;
-mod autopilot;
-mod bandwidth_exchange;
-mod commit;
-mod config_file;
-mod disk_latency;
-mod divergence;
-mod epoch_claims;
 mod error;
-mod failure_detector;
 mod group;
-mod join;
-mod leader_message_types;
-mod leader_transfer;
 mod local_member_state;
 mod membership;
-mod message_limits;
-mod metadata_persistence;
 pub mod metrics;
 mod options;
-mod peer_channel;
-mod peer_pool;
-mod peer_service;
-mod peer_table;
-mod peer_trust;
-mod persisted_gateway_trust;
-mod ping;
-mod pre_vote;
-mod raft_network;
-mod raft_runtime;
-mod raft_types;
-mod recover;
-mod revocation_list;
-mod route_to_leader;
-mod rpc_epoch_fence;
+mod peer;
+mod proposals;
+mod raft;
 mod store;
 mod supervisor;
-mod term_check;
+mod trust;
 mod view_publisher;
 
 #[cfg(test)]
 mod tests;
 
-pub use bandwidth_exchange::PeerDemands;
 pub use error::{JoinError, OpenLogError, ProposeError};
 pub use group::{Group, ReleasedLog};
-pub use message_limits::SizeLimitedPeerService;
+pub use membership::recover::{RecoveryMember, RecoveryPlan, Survivor};
 pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
-pub use peer_channel::{PeerChannel, PeerResponseFuture};
-pub use peer_trust::TrustUpdate;
-pub use recover::{RecoveryMember, RecoveryPlan, Survivor};
+pub use peer::bandwidth_exchange::PeerDemands;
+pub use peer::channel::{PeerChannel, PeerResponseFuture};
+pub use peer::message_limits::SizeLimitedPeerService;
+pub use trust::peer_trust::TrustUpdate;

@@ -17,18 +17,18 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
-use warren_core::{epoch_grant::RaftReport, id::AgentId, signed_config::SignedConfig, state::GroupState};
+use warren_core::{
+    group::{epoch_grant::RaftReport, signed_config::SignedConfig, state::GroupState},
+    id::AgentId,
+};
 
 use crate::{
-    bandwidth_exchange::PeerDemands,
-    disk_latency,
     error::ProposeError,
     options::{Options, RaftTiming, Tuning},
-    peer_pool::PeerPool,
-    peer_table::PeerTable,
-    peer_trust::PeerTrust,
-    raft_types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id, describe_log},
-    store::{AppliedState, LogStore},
+    peer::{bandwidth_exchange::PeerDemands, pool::PeerPool, table::PeerTable},
+    raft::types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id, describe_log},
+    store::{AppliedState, LogStore, disk_latency},
+    trust::peer_trust::PeerTrust,
 };
 
 /// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
@@ -383,7 +383,7 @@ impl fmt::Debug for LocalMember {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{options::RaftProfile, raft_types::StoredMembership};
+    use crate::{options::RaftProfile, raft::types::StoredMembership};
 
     #[test]
     fn sent_proposal_is_reported_as_maybe_applied() {

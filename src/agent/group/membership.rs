@@ -7,6 +7,10 @@
 //! leader's autopilot finishes the change. Every record therefore has a node, and only an explicit removal
 //! bans an agent.
 
+pub(crate) mod autopilot;
+pub(crate) mod join;
+pub(crate) mod recover;
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use openraft::ChangeMembers;
@@ -15,18 +19,20 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 use warren_core::{
-    id::AgentId,
-    state::{
+    group::state::{
         AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, ProposalRejection, ProposalResult,
     },
+    id::AgentId,
 };
 
 use crate::{
-    commit::{await_while_leader, commit_own_command, map_write_error},
     error::ProposeError,
-    leader_message_types::LeaderError,
     local_member_state::LocalMember,
-    raft_types::{RaftMembership, RaftNode},
+    proposals::{
+        commit::{await_while_leader, commit_own_command, map_write_error},
+        leader_message_types::LeaderError,
+    },
+    raft::types::{RaftMembership, RaftNode},
 };
 
 /// Timeout for one membership change.

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use thiserror::Error;
 use tonic::transport::Channel;
 use warren_core::{
+    group::state::FeatureLevel,
     id::{AgentId, GroupId},
-    state::FeatureLevel,
 };
 
-use crate::peer_channel::PeerChannel;
+use crate::peer::channel::PeerChannel;
 
 /// A member's identity, data directory and timing profile.
 #[derive(Debug, Clone)]

@@ -12,9 +12,12 @@
 //! write error closes the log, because the disk's contents are then unknown and continuing could lose a vote.
 //! The supervisor then opens and verifies the file again.
 
+pub(crate) mod config_file;
 mod database;
+pub(crate) mod disk_latency;
 mod fsync_failure_flag;
 mod log;
+pub(crate) mod metadata_persistence;
 mod offline;
 mod snapshot;
 mod state_machine;
@@ -29,8 +32,8 @@ use std::{
 
 use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
 use warren_core::{
+    group::state::GroupState,
     id::{AgentId, GroupId},
-    state::GroupState,
 };
 
 use self::database::RaftDatabase;
@@ -47,7 +50,7 @@ pub(crate) use self::{
 use crate::{
     error::{OpenLogError, format_error_chain},
     metrics::count_repair,
-    raft_types::StorageError,
+    raft::types::StorageError,
 };
 
 /// Name of the database file in the data directory.

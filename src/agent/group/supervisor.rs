@@ -27,29 +27,29 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    backoff::Backoff,
-    epoch_grant::{GrantReason, SignedGrant},
-    timing::Timing,
+    group::{
+        epoch_grant::{GrantReason, SignedGrant},
+        timing::Timing,
+    },
+    limits::backoff::Backoff,
 };
 
 use crate::{
-    autopilot,
     error::{OpenLogError, format_error_chain},
-    join,
     local_member_state::{
         CurrentMember, ElectionTimer, LocalMember, MAX_CONCURRENT_WRITES, MAX_PROPOSALS, MemberContext,
     },
-    metadata_persistence,
+    membership::{autopilot, join, recover},
     metrics::count_repair,
     options::{Options, RaftTiming, Tuning},
-    peer_pool::PeerPool,
-    peer_table::PeerTable,
-    persisted_gateway_trust::PersistedTrust,
-    ping, pre_vote,
-    raft_network::PeerNetwork,
-    raft_types::{Raft, RaftMembership, RaftNode},
-    recover,
-    store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
+    peer::{ping, pool::PeerPool, table::PeerTable},
+    raft::{
+        network::PeerNetwork,
+        pre_vote,
+        types::{Raft, RaftMembership, RaftNode},
+    },
+    store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE, metadata_persistence},
+    trust::persisted_gateway_trust::PersistedTrust,
     view_publisher::ViewPublisher,
 };
 

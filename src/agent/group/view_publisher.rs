@@ -4,10 +4,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::{sync::watch, time::Instant};
 use warren_core::{
-    epoch_grant::RaftReport,
-    group_view::{GroupView, MembershipRole},
+    group::{
+        epoch_grant::RaftReport,
+        state::{GroupState, HealthState},
+        view::{GroupView, MembershipRole},
+    },
     id::AgentId,
-    state::{GroupState, HealthState},
     status::ConditionKind,
 };
 
@@ -17,7 +19,7 @@ use crate::{
         GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX, RAFT_COMMITTED_INDEX,
         RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL, RAFT_STOPPED, RAFT_TERM,
     },
-    raft_types::{RaftMembership, StoredMembership, agent_id, describe_log},
+    raft::types::{RaftMembership, StoredMembership, agent_id, describe_log},
     store::StoredRaftState,
 };
 

@@ -11,11 +11,9 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
-    group_view::GroupView,
+    group::{signed_config::StoredSecret, view::GroupView},
     id::{GroupId, Name},
-    sealed_secret_format::SealedSecret,
-    secret_policy::SecretPolicy,
-    signed_config::StoredSecret,
+    secret_policy::{SecretPolicy, sealed_secret_format::SealedSecret},
 };
 use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
 
@@ -234,10 +232,12 @@ impl fmt::Debug for SecretStore {
 #[cfg(test)]
 mod tests {
     use warren_core::{
+        group::{
+            signed_config::{Setting, testing},
+            state::GroupState,
+        },
         id::AgentId,
         secret_policy::{AuthMethod, Recipient, SecretPolicy, SecretUse},
-        signed_config::{Setting, testing},
-        state::GroupState,
     };
 
     use super::*;

@@ -10,7 +10,7 @@ use std::{
 
 use thiserror::Error;
 use tokio::{process::Command, time::timeout};
-use warren_core::text_file::decode_secret;
+use warren_core::settings::text_file::decode_secret;
 use warren_identity::{SiteKey, SiteKeyError, permissions};
 use warren_net::text_file;
 use zeroize::Zeroizing;

@@ -6,13 +6,13 @@
 use std::{fmt, sync::Arc};
 
 use warren_core::{
-    destination::Target,
+    group::signed_config::StoredSecret,
     id::Name,
+    net::destination::Target,
     secret_policy::{
         AccountLimits, AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse,
         Transport, ValueKind,
     },
-    signed_config::StoredSecret,
 };
 use warren_identity::SitePublicKey;
 use warren_net::tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer};

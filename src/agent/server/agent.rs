@@ -9,8 +9,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
+    group::signed_config::SignedConfig,
     message_formatting,
-    signed_config::SignedConfig,
     status::{ConditionKind, ConditionSet},
     trace::Tracer,
 };
@@ -24,27 +24,29 @@ use warren_secrets::VaultClient;
 
 use crate::{
     audit_log::{AuditEntry, AuditLog, record_config_changes},
-    bandwidth::BandwidthTask,
-    cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
-    declaration_task::DeclarationTask,
-    disk_monitor::DiskMonitor,
-    log_buffer::LogBuffer,
-    membership_task::{MembershipTask, current_view},
-    pause::PauseTask,
+    identity::cert_renewal::RenewalTask,
+    membership::{
+        declaration_task::DeclarationTask,
+        membership_task::{MembershipTask, current_view},
+        pause::PauseTask,
+        self_decommission::{self, Decommission},
+        statefulset_scaledown_check::wait_until_drain_blocks_service,
+    },
     peers::{PeerListener, PeerPaths},
-    probes::HealthChecker,
-    self_decommission::{self, Decommission},
-    sessions::SessionHandler,
-    statefulset_scaledown_check::wait_until_drain_blocks_service,
-    status::{AgentInfo, StatusReader},
+    sessions::{SessionHandler, bandwidth::BandwidthTask},
+    system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
+    targets::probes::HealthChecker,
     uplink::{ConnectedTunnels, Uplink, UplinkStatus},
-    usage_sampler::UsageMonitor,
 };
+use log_buffer::LogBuffer;
+use status::{AgentInfo, StatusReader};
 
 mod build;
 mod conditions;
 mod handover;
+pub(crate) mod log_buffer;
+pub(crate) mod status;
 
 pub use build::StartError;
 pub(crate) use build::{load_extra_ca, read_ca_file};

@@ -2,7 +2,7 @@
 //!
 //! The agent validates all settings at startup and reports all errors together. [`ReloadableConfig`] holds
 //! the settings that can change at run time, which [`AgentConfig::reload`] reads again. Each key is
-//! declared once, in one of these two or in a section that they name. See [`warren_core::config_schema`].
+//! declared once, in one of these two or in a section that they name. See [`warren_core::settings::config_schema`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +20,16 @@ use tokio::sync::watch;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{AgentAttributes, AgentLabel, QuickStartDeclaration},
-    config_reader::ConfigError,
-    config_schema::{self, ConfigSection, ConfigValue, KeyOverrides},
     config_section,
-    destination::{DestinationPattern, EgressRules, Target},
     id::Name,
-    log_format::LogFormat,
+    net::destination::{DestinationPattern, EgressRules, Target},
+    settings::{
+        config_reader::ConfigError,
+        config_schema::{self, ConfigSection, ConfigValue, KeyOverrides},
+        log_format::LogFormat,
+        threads::ThreadCount,
+    },
     text_value,
-    threads::ThreadCount,
     trace::{OtlpConfig, OtlpHeaderOverrides},
 };
 use warren_exec::CommandSet;
@@ -497,7 +499,7 @@ impl RegistrationToken {
 
     /// Returns the group that the text of a token is for, without verifying it. A ServiceAccount token names none.
     pub fn claimed_group(text: &str) -> Option<warren_core::id::GroupId> {
-        crate::enroll::decode_claims(text)?["sub"].as_str()?.parse().ok()
+        crate::identity::enroll::decode_claims(text)?["sub"].as_str()?.parse().ok()
     }
 
     /// Returns the token, reading its file if it was given as `@FILE`. The file is not read earlier, because

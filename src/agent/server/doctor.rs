@@ -17,9 +17,9 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, timeout};
-use warren_core::config_reader::ConfigError;
+use warren_core::settings::config_reader::ConfigError;
 
-use crate::{config::AgentConfig, gateway_list::GatewayList};
+use crate::{config::AgentConfig, uplink::gateway_list::GatewayList};
 
 mod bbr;
 mod check_result;

@@ -23,6 +23,11 @@
 //! The directory has mode 0700 and its files have mode 0600. On Windows, the files inherit the directory's
 //! ACL. Files are replaced atomically, so a crash leaves either the old or the new version.
 
+pub(crate) mod cert_renewal;
+pub(crate) mod enroll;
+pub(crate) mod enrollment_client;
+pub(crate) mod uninstall_guard;
+
 use std::{
     fmt, fs, io,
     net::IpAddr,
@@ -35,8 +40,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
+    group::instance::AgentInstance,
     id::{AgentId, GroupId},
-    instance::AgentInstance,
     message_formatting::error_chain,
 };
 use warren_group::Group;

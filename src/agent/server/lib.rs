@@ -21,50 +21,24 @@
 //!
 //! Futures that the binary awaits are boxed, so that their code is generated in this crate.
 
-mod advertise_address;
 mod agent;
-mod application_check;
-mod applications;
 mod audit_log;
-mod bandwidth;
-mod cert_renewal;
 pub mod config;
-mod control_service;
-mod declaration_task;
-mod disk_monitor;
 pub mod doctor;
-mod enroll;
-mod enrollment_client;
-mod folders;
-mod gateway_list;
-mod gateway_tls;
 mod identity;
-mod local_services;
-mod log_buffer;
-mod logins;
-mod membership_task;
+mod membership;
 pub mod metrics;
-mod pause;
 mod peers;
-mod probes;
-mod recover;
-mod revocation_proofs;
-mod self_decommission;
-mod session_spans;
 mod sessions;
-mod statefulset_scaledown_check;
-mod status;
 pub mod system_usage;
-mod target_failover;
 mod targets;
 #[cfg(test)]
 mod testing;
 mod time;
-mod tunnel_verified_flag;
-mod uninstall_guard;
 mod uplink;
-mod usage_sampler;
 
+pub use agent::log_buffer::LogBuffer;
+pub use agent::status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
 pub use agent::{Agent, AgentHandover, StartError};
 pub use audit_log::AuditFile;
 pub use config::{
@@ -72,15 +46,13 @@ pub use config::{
     ReloadResult, ReloadableConfig, SiteKeyArgument, StatusPageAccess,
 };
 pub use doctor::run_doctor;
-pub use enroll::EnrollError;
-pub use enrollment_client::GatewayRequestError;
-pub use gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};
+pub use identity::enroll::EnrollError;
+pub use identity::enrollment_client::GatewayRequestError;
+pub use identity::uninstall_guard::contains_only_agent_files;
 pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
-pub use log_buffer::LogBuffer;
-pub use pause::{PauseRequest, PauseState};
-pub use recover::{RecoverError, StoppedAgent};
-pub use status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
-pub use uninstall_guard::contains_only_agent_files;
+pub use membership::pause::{PauseRequest, PauseState};
+pub use membership::recover::{RecoverError, StoppedAgent};
+pub use uplink::gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};
 pub use uplink::{REVOKED_MESSAGE, UplinkStatus};
 pub use warren_files::forget_folder;
 

@@ -21,9 +21,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
-    group_view::GroupView,
+    group::{state::Revision, view::GroupView},
     id::Name,
-    state::Revision,
     trace::{TraceId, Tracer},
 };
 use warren_net::{
@@ -43,22 +42,27 @@ use warren_tunnel::{
 };
 
 use crate::{
-    application_check::ApplicationChecker,
-    applications::{ApplicationClient, HttpSessionProxy},
     audit_log::AuditLog,
-    bandwidth::SessionShapers,
     config::ReloadableConfig,
-    control_service::ControlContext,
-    logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
     metrics,
-    session_spans::{DialAttempt, SessionSummary, SessionTrace},
-    target_failover::TargetFailover,
-    targets::{DialFailure, ProxySource, TargetDialer},
-    tunnel_verified_flag::TunnelVerification,
+    targets::{
+        DialFailure, ProxySource, TargetDialer,
+        application_check::ApplicationChecker,
+        applications::{ApplicationClient, HttpSessionProxy},
+        failover::TargetFailover,
+        logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
+    },
+    uplink::{control_service::ControlContext, tunnel_verified_flag::TunnelVerification},
 };
+use bandwidth::SessionShapers;
+use spans::{DialAttempt, SessionSummary, SessionTrace};
 
+pub(crate) mod bandwidth;
+pub(crate) mod folders;
 mod grant;
 mod lingering;
+pub(crate) mod local_services;
+pub(crate) mod spans;
 mod status_page_tracker;
 
 use grant::{CurrentRules, SessionGrant};

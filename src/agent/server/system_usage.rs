@@ -4,7 +4,9 @@
 
 use std::{fs, io, path::Path};
 
+pub(crate) mod disk_monitor;
 mod memory;
+pub(crate) mod sampler;
 
 pub(crate) use memory::memory_usage;
 

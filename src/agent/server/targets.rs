@@ -21,20 +21,24 @@ use tokio::{
 };
 use warren_core::{
     config::{AgentAttributes, HealthCheckMode, Resource},
-    destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
-    group_view::GroupView,
+    group::{state::Revision, view::GroupView},
     id::Name,
-    state::Revision,
+    net::destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
 };
 use warren_net::{dial::connect_first_with, keepalive::keepalive};
 
 use crate::{config::ReloadableConfig, metrics};
 
 mod agent_port_guard;
+pub(crate) mod application_check;
+pub(crate) mod applications;
 mod egress_policy;
+pub(crate) mod failover;
 mod failure;
 mod half_open_healthcheck;
+pub(crate) mod logins;
 mod open_connections;
+pub(crate) mod probes;
 mod proxy_protocol;
 mod resolve;
 mod resolved_targets;

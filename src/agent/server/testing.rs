@@ -10,9 +10,11 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::Resource,
+    group::{
+        signed_config::{RevisionInput, SignedConfig, testing},
+        state::{GroupCommand, RequestId},
+    },
     id::{AgentId, GroupId},
-    signed_config::{RevisionInput, SignedConfig, testing},
-    state::{GroupCommand, RequestId},
 };
 use warren_group::{Group, Options, ProposeError, RaftProfile};
 use warren_identity::{AgentCsr, CertificateAuthority, TokenKey};

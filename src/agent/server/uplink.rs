@@ -16,7 +16,7 @@ use tokio_util::{
     task::{AbortOnDropHandle, TaskTracker},
 };
 use warren_core::{
-    instance::AgentInstance,
+    group::instance::AgentInstance,
     message_formatting,
     status::ConditionKind,
     uplink::{self, DisconnectReason, UplinkCommand},
@@ -26,17 +26,21 @@ use warren_tunnel::{Bundles, CloseReason, TunnelHandle, replica::GatewaySelector
 
 use crate::{
     config::GatewayUrl,
-    control_service::ControlContext,
-    gateway_list::GatewayList,
-    gateway_tls::GatewayTls,
     identity::AgentIdentity,
     metrics,
     peers::RelayEndpoint,
     sessions::SessionHandler,
     time::{now_ms, sleep_until_deadline},
 };
+use control_service::ControlContext;
+use gateway_list::GatewayList;
+use gateway_tls::GatewayTls;
 
+pub(crate) mod control_service;
+pub(crate) mod gateway_list;
+pub(crate) mod gateway_tls;
 mod tunnel;
+pub(crate) mod tunnel_verified_flag;
 
 use tunnel::{TunnelEvent, TunnelTask, TunnelUpdate};
 

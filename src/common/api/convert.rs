@@ -3,12 +3,14 @@
 use thiserror::Error;
 use warren_core::{
     config::spec::SpecError,
-    destination::DestinationError,
-    group_view::MembershipRole,
+    group::{
+        signed::MalformedStatement,
+        signed_config::ConfigVersion,
+        state::{HealthRecord, HealthState, MemberAdminState},
+        view::MembershipRole,
+    },
     id::{AgentId, IdError, NameError},
-    signed::MalformedStatement,
-    signed_config::ConfigVersion,
-    state::{HealthRecord, HealthState, MemberAdminState},
+    net::destination::DestinationError,
 };
 
 use crate::{time, v1};

@@ -30,8 +30,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
     config::Policy,
+    group::state::Revision,
     id::{AgentId, Name},
-    state::Revision,
 };
 
 mod candidate;
@@ -44,7 +44,9 @@ pub(crate) mod random;
 mod ranking;
 mod response;
 mod response_times;
+pub mod retirement;
 mod retry_budget;
+pub mod routing_inputs;
 mod sticky;
 #[cfg(test)]
 mod tests;

@@ -13,9 +13,9 @@ use serde_json::Value;
 
 use crate::{
     bandwidth::BandwidthLimit,
-    config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
-    destination::{EgressRules, Target},
     id::Name,
+    net::destination::{EgressRules, Target},
+    settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
 };
 
 mod agent_selector;

@@ -11,12 +11,13 @@ use thiserror::Error;
 
 use crate::{
     config::TokenUrl,
-    destination::{DestinationPattern, Target},
+    net::destination::{DestinationPattern, Target},
 };
 
 mod account_limits;
 mod decision;
 mod field_types;
+pub mod sealed_secret_format;
 
 pub use account_limits::{AccountLimits, RequestLine};
 pub use decision::{AuthMethod, IntendedUse, PolicyRefusal, Recipient, Transport};

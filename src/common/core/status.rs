@@ -7,7 +7,10 @@
 mod change_time;
 mod condition;
 mod group;
+pub mod host_usage;
 mod member;
+pub mod target_health;
+pub mod target_usage;
 #[cfg(test)]
 mod testing;
 

@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::backoff::Backoff;
+use crate::limits::backoff::Backoff;
 
 mod addresses;
 mod rebalance;

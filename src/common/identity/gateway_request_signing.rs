@@ -1,10 +1,10 @@
-//! The keys for the [statements](warren_core::signed) that gateways sign.
+//! The keys for the [statements](warren_core::group::signed) that gateways sign.
 //!
 //! Gateways sign with the registration token key (Ed25519, RFC 8032). Every signed message starts with `warren `,
 //! which no JWT does.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
-use warren_core::signed::{SigningKey, VerifyingKey};
+use warren_core::group::signed::{SigningKey, VerifyingKey};
 
 use crate::registration_token::TokenKey;
 
@@ -33,9 +33,8 @@ impl VerifyingKey for GatewayKeys<'_> {
 #[cfg(test)]
 mod tests {
     use warren_core::{
+        group::{membership::MemberRemoval, signed::Signed},
         id::{AgentId, GroupId},
-        membership::MemberRemoval,
-        signed::Signed,
     };
 
     use super::*;

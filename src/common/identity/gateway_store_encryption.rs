@@ -159,7 +159,8 @@ impl OperatorKey {
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Self, SealError> {
-        let text = warren_core::text_file::decode(bytes.to_vec()).map_err(|_| SealError::NotUtf8)?;
+        let text =
+            warren_core::settings::text_file::decode(bytes.to_vec()).map_err(|_| SealError::NotUtf8)?;
         Self::from_text(&Zeroizing::new(text))
     }
 

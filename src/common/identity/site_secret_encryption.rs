@@ -18,10 +18,12 @@ use rustls::crypto::{
 use thiserror::Error;
 use warren_core::{
     id::{AgentId, GroupId},
-    sealed_secret_format::{
-        ENCAPSULATED_KEY_BYTES, MAX_SEALED_VALUE_LEN, SealedFormatError, SealedSecret, format_header,
+    secret_policy::{
+        PolicyError, SecretPolicy,
+        sealed_secret_format::{
+            ENCAPSULATED_KEY_BYTES, MAX_SEALED_VALUE_LEN, SealedFormatError, SealedSecret, format_header,
+        },
     },
-    secret_policy::{PolicyError, SecretPolicy},
 };
 use zeroize::Zeroizing;
 

@@ -187,7 +187,7 @@ pub fn gateway_roots(
 ///
 /// Returns a message that names the file, unless it has at least one certificate and all are valid.
 pub fn check_ca_file(path: &str) -> Result<(), String> {
-    let pem = std::fs::read(path).and_then(warren_core::text_file::decode);
+    let pem = std::fs::read(path).and_then(warren_core::settings::text_file::decode);
     let pem = pem.map_err(|error| format!("failed to read `{path}`: {error}"))?;
     roots_from_pem(&pem).map(drop).map_err(|error| format!("invalid CA certificate `{path}`: {error}"))
 }

@@ -10,7 +10,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use warren_core::instance::AgentInstance;
+use warren_core::group::instance::AgentInstance;
 
 /// Maximum number of predecessors. One more hot restart drains the oldest.
 pub const MAX_PREDECESSORS: usize = 8;

@@ -240,7 +240,7 @@ impl ServerTrust<'_> {
                     return tls::client_config_with_current_roots(ALPN).await.map_err(|_| HttpError::NoRoots);
                 }
                 Self::CaFile(Some(path)) => {
-                    let pem = tokio::fs::read(path).await.and_then(warren_core::text_file::decode);
+                    let pem = tokio::fs::read(path).await.and_then(warren_core::settings::text_file::decode);
                     CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
                         path: path.to_owned(),
                         cause: error.to_string(),

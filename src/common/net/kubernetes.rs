@@ -9,7 +9,7 @@ use hyper::{
 };
 use thiserror::Error;
 use tokio::{fs, time::timeout};
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use crate::http_client::{self, HttpError, ProxySelection, ServerTrust};
 

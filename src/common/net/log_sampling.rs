@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use warren_core::keyed_rate_limit::RateLimit;
+use warren_core::limits::keyed_rate_limit::RateLimit;
 
 const BURST: u32 = 20;
 const INTERVAL: Duration = Duration::from_secs(1);

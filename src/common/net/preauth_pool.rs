@@ -1,12 +1,12 @@
 //! Pools of unauthenticated connections or requests, shared by the listeners of gateways and agents.
 //!
-//! [`warren_core::preauth_admission`] decides whom to evict. This module notifies the evicted task.
+//! [`warren_core::limits::preauth_admission`] decides whom to evict. This module notifies the evicted task.
 
 use std::{convert::Infallible, future::pending, net::IpAddr, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
-use warren_core::preauth_admission::{Admission, EntryId};
+use warren_core::limits::preauth_admission::{Admission, EntryId};
 
 /// The number of evicted but still open connections at which [`Pool::wait_for_evicted_to_close`] starts to
 /// wait.

@@ -1,4 +1,4 @@
-//! Reads the text files that users provide, in the encodings that [`warren_core::text_file`] accepts.
+//! Reads the text files that users provide, in the encodings that [`warren_core::settings::text_file`] accepts.
 
 use std::{
     fs,
@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use warren_core::text_file::decode;
+use warren_core::settings::text_file::decode;
 
 /// Reads a file as text.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use hyper::{HeaderMap, header::HeaderValue};
 use tokio::time::sleep;
-use warren_core::{backoff::Backoff, id::GatewayId};
+use warren_core::{id::GatewayId, limits::backoff::Backoff};
 
 use crate::{Bundles, Hello};
 

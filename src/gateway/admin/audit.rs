@@ -5,7 +5,7 @@ use warren_store::{
     audit_writer::{self, AuditDropReason, count_dropped_entries},
 };
 
-use crate::preauth_limits::ApiState;
+use crate::limits::preauth_limits::ApiState;
 
 mod details;
 

@@ -1,5 +1,9 @@
 //! Authenticates and authorizes API requests before their body is read.
 
+pub(crate) mod method_table;
+pub(crate) mod oidc;
+pub(crate) mod token_sign_in;
+
 use std::{net::IpAddr, time::Duration};
 
 use axum::{
@@ -15,23 +19,23 @@ use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_core::{
     id::{Tenant, UserId},
-    quota::{Quota, QuotaExceeded},
+    limits::quota::{Quota, QuotaExceeded},
 };
 use warren_identity::bearer_secret;
-use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, token_lookup::TokenOwner};
+use warren_proxy::{
+    callers::token_lookup::TokenOwner, client::info::ClientInfo, metrics::count_rejected_request,
+};
 use warren_store::{
     Scope, UserRecord, UserRole, UserToken, audit_writer::with_client_address, clock::now_s,
     with_cached_reads,
 };
 
 use crate::{
-    api_quotas::REMOVAL_FACTOR,
     audit::AuditDetails,
     error::Problem,
-    method_table::{self, MethodSpec},
-    preauth_limits::ApiState,
-    request_account::RequestAccount,
+    limits::{api_quotas::REMOVAL_FACTOR, preauth_limits::ApiState, request_account::RequestAccount},
 };
+use method_table::MethodSpec;
 
 /// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

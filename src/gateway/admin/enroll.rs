@@ -23,12 +23,14 @@ use warren_api::v1::{
 };
 use warren_control::runtime::{Control, FirstJoin};
 use warren_core::{
+    group::instance::{AgentInstance, INSTANCE_HEADER},
     id::{AgentId, GroupId, Name},
-    instance::{AgentInstance, INSTANCE_HEADER},
-    keyed_rate_limit::RateLimit,
+    limits::{
+        keyed_rate_limit::RateLimit,
+        preauth_admission::client_source_address,
+        quota::{Quota, QuotaExceeded},
+    },
     message_formatting::error_chain,
-    preauth_admission::client_source_address,
-    quota::{Quota, QuotaExceeded},
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
@@ -36,12 +38,14 @@ use warren_identity::{
     service_account_token::ServiceAccountToken, verify_site_key_proof,
 };
 use warren_proxy::{
-    client_info::ClientInfo,
-    clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
+    client::info::ClientInfo,
     metrics::{self, count_rejected_request},
     registry::Registry,
-    sessions::SessionLog,
-    traffic::{FailureSource, RecentFailure},
+    sessions::{
+        SessionLog,
+        traffic::{FailureSource, RecentFailure},
+    },
+    tunnels::clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
 };
 use warren_store::{
     AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer,
@@ -58,7 +62,9 @@ use crate::{
 };
 
 mod certificate_attributes;
+pub(crate) mod install_commands;
 mod late_renewal;
+pub(crate) mod service_account_rule;
 mod service_accounts;
 
 use certificate_attributes::CertificateAttributes;
@@ -629,7 +635,8 @@ fn parse_agent_name(name: &str) -> Result<Name, Problem> {
 
 /// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
 fn check_peer_address(address: &str) -> Result<(), Problem> {
-    if address.len() <= MAX_ADDRESS_BYTES && address.parse::<warren_core::destination::Target>().is_ok() {
+    if address.len() <= MAX_ADDRESS_BYTES && address.parse::<warren_core::net::destination::Target>().is_ok()
+    {
         return Ok(());
     }
     let address = truncate_utf8(address.to_owned(), 80);

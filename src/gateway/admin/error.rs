@@ -6,15 +6,15 @@ use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use warren_api::convert::ConvertError;
 use warren_core::{
-    destination::DestinationError,
     id::NameError,
+    limits::quota::QuotaExceeded,
     message_formatting::{error_chain, truncate},
     metadata::MetadataError,
-    quota::QuotaExceeded,
+    net::destination::DestinationError,
 };
 use warren_net::sampled;
 use warren_proxy::{
-    client_info::REASON_HEADER,
+    client::info::REASON_HEADER,
     ingress::{IngressError, LeaseError},
     metrics::count_exceeded_quota,
 };

@@ -14,7 +14,7 @@ use warren_store::{
 
 use crate::{
     api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
-    peers::forward::FanoutContext, preauth_limits::ApiState,
+    limits::preauth_limits::ApiState, peers::forward::FanoutContext,
 };
 
 mod agents;

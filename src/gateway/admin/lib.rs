@@ -4,61 +4,53 @@
 //! rest ─▶ auth ─▶ peers::forward ─▶ grpc ─▶ api ─▶ store, or the group's controller
 //! ```
 //! [`rest`] transcodes JSON requests to gRPC, so every request takes the same path. [`auth`] authenticates the
-//! user and checks the role that [`method_table`] requires. [`peers`] involves other gateways where needed. [`grpc`]
+//! user and checks the role that [`auth::method_table`] requires. [`peers`] involves other gateways where needed. [`grpc`]
 //! has one module per service, built on the scope-checked operations in [`api`]. [`audit`] records every
 //! attempted change, and [`error`] gives all errors one form.
 //!
-//! [`console`] serves the web UI, [`oidc`] and [`token_sign_in`] sign its users in, [`enroll`] issues agent
+//! [`console`] serves the web UI, [`auth::oidc`] and [`auth::token_sign_in`] sign its users in, [`enroll`] issues agent
 //! certificates, and [`reconcilers`] holds the background work.
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 
 mod api;
-mod api_quotas;
-mod api_threads;
 mod audit;
 mod auth;
 pub mod console;
 mod context;
-mod document_workers;
 mod enroll;
 mod error;
 mod framing;
 mod grpc;
-mod install_commands;
-mod method_table;
-mod oidc;
+mod limits;
 mod peers;
-mod preauth_limits;
 pub mod reconcilers;
-mod request_account;
 mod rest;
-mod service_account_rule;
-mod token_sign_in;
 mod validate;
 
-pub use api_threads::ApiThreads;
 pub use context::AdminContext;
 pub use grpc::apply::external_values::{list_external_sources, read_external_values};
+pub use limits::api_threads::ApiThreads;
 
 /// Builds the routes for enrollment, the admin API and the console. Every request must carry a
-/// [`ClientInfo`](warren_proxy::client_info::ClientInfo) extension.
+/// [`ClientInfo`](warren_proxy::client::info::ClientInfo) extension.
 pub fn routes(context: AdminContext) -> Routes {
-    let state = preauth_limits::ApiState::new(context.clone());
+    let state = limits::preauth_limits::ApiState::new(context.clone());
     let routes = Routes::new(enroll::EnrollmentService::new(&context).into_server());
     let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);
-    let threads = from_fn_with_state(context.threads.clone(), api_threads::middleware);
+    let threads = from_fn_with_state(context.threads.clone(), limits::api_threads::middleware);
     let grpc = routes
         .into_axum_router()
         .layer(from_fn_with_state(state.clone(), peers::forward::forward_middleware))
         .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
     let rest = rest::router(&grpc, &state);
-    let sign_in_url = oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
+    let sign_in_url =
+        auth::oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
     let pages = console::router(sign_in_url.as_deref())
-        .merge(oidc::router(&state))
-        .merge(token_sign_in::router(&state));
+        .merge(auth::oidc::router(&state))
+        .merge(auth::token_sign_in::router(&state));
     Routes::from(grpc.merge(rest).merge(pages).layer(threads))
 }
 

@@ -33,16 +33,15 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value};
 use tonic::{Code, Status};
 use tower::ServiceExt;
-use warren_core::duplicate_keys;
+use warren_core::settings::duplicate_keys;
 
 use crate::{
-    api_threads, console,
+    console,
     error::Problem,
     framing::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame, unreadable_body_error,
     },
-    preauth_limits::ApiState,
-    request_account::run_blocking,
+    limits::{api_threads, preauth_limits::ApiState, request_account::run_blocking},
 };
 pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;

@@ -15,7 +15,7 @@ use warren_api::{
 };
 use warren_control::runtime::RevokedMemberRemover;
 use warren_identity::PrivateKey;
-use warren_proxy::{client_info::REASON_HEADER, registry::DrillMode, testing::wait_until};
+use warren_proxy::{client::info::REASON_HEADER, registry::DrillMode, testing::wait_until};
 
 use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};

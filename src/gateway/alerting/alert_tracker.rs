@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use warren_core::timing::{Timing, millis};
+use warren_core::group::timing::{Timing, millis};
 
 use crate::{Alert, alert::AlertResolution};
 

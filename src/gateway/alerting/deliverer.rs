@@ -6,7 +6,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, task::JoinSet, time::sleep};
 use tracing::{debug, warn};
-use warren_core::{backoff::Backoff, timing::millis};
+use warren_core::{group::timing::millis, limits::backoff::Backoff};
 use warren_net::sampled;
 use warren_store::{AttemptRecord, DeliveryRecord, DeliveryState, Destination, Result, clock::now_ms};
 

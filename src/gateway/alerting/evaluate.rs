@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    group::{
+        state::MemberAdminState,
+        timing::{Timing, millis},
+    },
     id::{AgentId, GroupId, Name},
     message_formatting::truncate,
-    state::MemberAdminState,
     status::{Condition, ConditionKind, MemberAssessment, MemberStatus, Severity},
-    timing::{Timing, millis},
 };
 use warren_proxy::registry::RoutingTable;
 use warren_proxy::registry::{GroupHealthReport, GroupObservation, PortErrors};

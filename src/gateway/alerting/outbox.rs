@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    group::timing::{Timing, millis},
     id::Name,
-    timing::{Timing, millis},
 };
 use warren_store::{DeliveryRecord, DeliveryState, Destination, EventRecord, Result, Store};
 

@@ -1,6 +1,6 @@
 //! Gateway configuration: a YAML file, overridden by flags and environment variables.
 //!
-//! Each key is declared here once. See [`warren_core::config_schema`].
+//! Each key is declared here once. See [`warren_core::settings::config_schema`].
 
 use std::{
     fmt,
@@ -12,17 +12,21 @@ use std::{
 use serde::Serialize;
 use thiserror::Error;
 use warren_core::{
-    config_reader::{ConfigError, SectionReader, ValueReader, format_duration},
-    config_schema::{self, ConfigSection, ConfigValue, KeyOverrides, Value},
     config_section,
-    destination::{EgressNetwork, PublicEgress, Target},
-    log_format::LogFormat,
-    quota::Quotas,
-    resource_hostname::Domain,
-    threads::ThreadCount,
-    timing::Timing,
+    group::timing::Timing,
+    limits::quota::Quotas,
+    net::{
+        destination::{EgressNetwork, PublicEgress, Target},
+        resource_hostname::Domain,
+        trusted_proxies::TrustedProxies,
+    },
+    settings::{
+        config_reader::{ConfigError, SectionReader, ValueReader, format_duration},
+        config_schema::{self, ConfigSection, ConfigValue, KeyOverrides, Value},
+        log_format::LogFormat,
+        threads::ThreadCount,
+    },
     trace::{OtlpConfig, OtlpHeaderOverrides},
-    trusted_proxies::TrustedProxies,
 };
 use warren_identity::{OperatorKey, tls::check_ca_file};
 use warren_net::{

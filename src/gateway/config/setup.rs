@@ -14,7 +14,7 @@ use std::{
 use rand::Rng;
 use thiserror::Error;
 use tracing::warn;
-use warren_core::{destination::without_final_dot, id::GatewayId};
+use warren_core::{id::GatewayId, net::destination::without_final_dot};
 use warren_identity::{
     CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, TrustStore,
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,

@@ -21,14 +21,16 @@ use std::{
 };
 
 use warren_core::{
+    balance::routing_inputs::RoutingInputs,
     config::ListenAddress,
-    epoch_grant::{EpochGrant, GrantReason, SignedGrant},
+    group::{
+        epoch_grant::{EpochGrant, GrantReason, SignedGrant},
+        membership::{VoterSet, VoterStatement},
+        signed::{Signed, SigningKey, VerifyingKey},
+        signed_config::{ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig},
+        state::{Declarations, FeatureLevel, Revision},
+    },
     id::{AgentId, GroupId, Name},
-    membership::{VoterSet, VoterStatement},
-    routing_inputs::RoutingInputs,
-    signed::{Signed, SigningKey, VerifyingKey},
-    signed_config::{ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig},
-    state::{Declarations, FeatureLevel, Revision},
     status::ConditionKind,
 };
 

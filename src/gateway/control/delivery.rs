@@ -1,6 +1,9 @@
 //! Paces the requests that carry a config to one agent, or from it.
 
-use warren_core::{backoff::Backoff, signed_config::ConfigVersion, state::AppliedProposal, timing::millis};
+use warren_core::{
+    group::{signed_config::ConfigVersion, state::AppliedProposal, timing::millis},
+    limits::backoff::Backoff,
+};
 
 /// How long to wait for the report that follows a successful install, and for the response of one agent before
 /// another is asked too.

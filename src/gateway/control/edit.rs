@@ -14,8 +14,10 @@ use std::sync::Arc;
 use thiserror::Error;
 use warren_core::{
     config::MAX_RESOURCES,
-    signed_config::{MAX_CONFIG_BYTES, MAX_SECRETS, RevisionInput, Setting, SignedConfig},
-    state::{FeatureLevel, Revision},
+    group::{
+        signed_config::{MAX_CONFIG_BYTES, MAX_SECRETS, RevisionInput, Setting, SignedConfig},
+        state::{FeatureLevel, Revision},
+    },
 };
 
 use crate::controller::{CommitResult, ConfigWrite, GroupController, Now};

@@ -7,9 +7,11 @@ use std::{cmp::Reverse, collections::BTreeSet};
 
 use thiserror::Error;
 use warren_core::{
-    epoch_grant::{EPOCHS_PER_RECOVERY, GrantReason},
+    group::{
+        epoch_grant::{EPOCHS_PER_RECOVERY, GrantReason},
+        timing::{Timing, millis},
+    },
     id::AgentId,
-    timing::{Timing, millis},
 };
 
 use crate::{

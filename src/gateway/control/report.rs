@@ -9,12 +9,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use warren_core::{
-    epoch_grant::RaftReport,
+    group::{
+        epoch_grant::RaftReport,
+        membership::{Members, VoterStatement},
+        signed::Signed,
+        signed_config::ConfigVersion,
+        state::FeatureLevel,
+    },
     id::AgentId,
-    membership::{Members, VoterStatement},
-    signed::Signed,
-    signed_config::ConfigVersion,
-    state::FeatureLevel,
 };
 
 /// The agents of a group that have a tunnel to some gateway.

@@ -7,11 +7,13 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
-    epoch_grant::SignedGrant,
+    group::{
+        epoch_grant::SignedGrant,
+        membership::{Members, VoterSet, voters_of},
+        signed_config::ConfigVersion,
+        state::FeatureLevel,
+    },
     id::AgentId,
-    membership::{Members, VoterSet, voters_of},
-    signed_config::ConfigVersion,
-    state::FeatureLevel,
 };
 
 use crate::report::{AgentReport, Contacts, reports};

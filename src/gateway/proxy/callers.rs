@@ -23,8 +23,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     config::{LoginProtocol, Protocol},
     id::GatewayId,
-    resource_hostname::Domain,
-    trusted_proxies::TrustedProxies,
+    net::{resource_hostname::Domain, trusted_proxies::TrustedProxies},
 };
 use warren_identity::{AccessKeys, CookieKey};
 use warren_net::preauth_pool::{Pool, Ticket};
@@ -34,12 +33,14 @@ use warren_tunnel::{Budget, Config};
 
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, Principal},
-    client_info::ClientInfo,
+    client::{
+        error_response::rejection_response,
+        info::ClientInfo,
+        tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
+    },
     dispatch::Dispatcher,
-    error_response::rejection_response,
     registry::Registry,
     sessions::{ResourceKey, SessionMeters},
-    tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
 };
 
 mod cli_tunnels;
@@ -54,6 +55,7 @@ mod sni;
 #[cfg(test)]
 mod tests;
 mod token_auth;
+pub mod token_lookup;
 
 use cli_tunnels::CallerTunnels;
 use error::CallerError;

@@ -36,9 +36,9 @@ use tracing::debug;
 use warren_core::{
     balance::caller_key,
     config::{Protocol, Resource},
+    group::state::Revision,
     id::{AgentId, GroupId, Tenant},
-    quota::Quota,
-    state::Revision,
+    limits::quota::Quota,
     trace::TraceId,
 };
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
@@ -49,10 +49,10 @@ use warren_tunnel::{
 
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, Port},
+    client::tcp_check::is_tcp_check,
     peering::PeerGateways,
     registry::{AgentLease, ChosenAgent, Registry},
     sessions::{ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecorder},
-    tcp_check::is_tcp_check,
 };
 
 mod attempt;

@@ -147,7 +147,7 @@ pub fn clear_group_gauges(label: &str) {
 mod tests {
     use std::time::Instant;
 
-    use warren_core::state::MemberAdminState;
+    use warren_core::group::state::MemberAdminState;
     use warren_store::testing::{name, test_agent_id, test_group_id};
 
     use super::*;

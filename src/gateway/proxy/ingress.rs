@@ -30,7 +30,7 @@ use warren_store::{Store, StoreError};
 use crate::{
     access::{Denial, EntryPoint, Port},
     callers::Callers,
-    client_address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
+    client::address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
     dispatch::Dispatcher,
     registry::{PortErrors, Registry},
     sessions::{ResourceKey, SessionMeters},

@@ -14,29 +14,19 @@
 //! decides which agent gets a session.
 
 mod access;
-pub mod agent_control_client;
-pub mod agent_monitor;
 pub mod callers;
-pub mod client_address;
-pub mod client_info;
-pub mod clone_detection;
+pub mod client;
 pub mod cpu_time;
 pub mod dispatch;
-mod error_response;
 pub mod group_metrics;
 pub mod ingress;
 pub mod main_listener;
 pub mod metrics;
-pub mod peer_listener;
 pub mod peer_relay;
 pub mod peering;
 pub mod registry;
 pub mod sessions;
 pub mod store_sync;
-mod tcp_check;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-pub mod token_lookup;
-pub mod traffic;
-mod tunnel_handshake_drain;
 pub mod tunnels;

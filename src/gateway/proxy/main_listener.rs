@@ -55,12 +55,13 @@ use warren_tunnel::{
 
 use crate::{
     callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
-    client_address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
-    client_info::{ClientInfo, REASON_HEADER},
+    client::{
+        address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
+        info::{ClientInfo, REASON_HEADER},
+    },
     ingress::accept,
     metrics::{RejectionReason, count_rejection},
-    peer_listener::PeerListener,
-    peering::PeerGateways,
+    peering::{PeerGateways, peer_listener::PeerListener},
     tunnels::AgentTunnels,
 };
 

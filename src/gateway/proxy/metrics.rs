@@ -364,7 +364,7 @@ pub fn count_rejected_request(reason: &str) {
 }
 
 /// Counts a request that a tenant's quota has refused.
-pub fn count_exceeded_quota(quota: warren_core::quota::Quota) {
+pub fn count_exceeded_quota(quota: warren_core::limits::quota::Quota) {
     count_rejected_request(&format!("quota_{quota}"));
 }
 

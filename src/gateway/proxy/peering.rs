@@ -43,6 +43,7 @@ mod forward_throttle;
 pub mod forwarded_api;
 mod forwarded_name;
 pub(crate) mod forwarded_tunnel;
+pub mod peer_listener;
 pub(crate) mod port_sync;
 mod predecessors;
 pub(crate) mod revocation_relay;

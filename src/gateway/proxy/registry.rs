@@ -23,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
+    balance::routing_inputs::RoutingInputs,
     id::{AgentId, GroupId, Tenant},
-    routing_inputs::RoutingInputs,
-    tcp_stats::TunnelTcpStats,
+    net::tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
 use warren_net::handover::Generation;

@@ -23,10 +23,8 @@ use warren_core::{
 };
 use warren_net::line_appender::LineAppender;
 
-use crate::{
-    registry::Registry,
-    traffic::{TrafficHistory, TrafficSample},
-};
+use crate::registry::Registry;
+use traffic::{TrafficHistory, TrafficSample};
 
 mod access_log;
 mod failed_sessions_file;
@@ -41,6 +39,7 @@ mod rejected;
 mod search;
 mod spans;
 mod text_search;
+pub mod traffic;
 mod traffic_sampling;
 
 pub use access_log::AccessLog;

@@ -17,7 +17,7 @@ use warren_store::{
 };
 use warren_tunnel::CloseReason;
 
-use crate::{clone_detection::IdentityEvent, peering::PeerGateways, registry::Registry};
+use crate::{peering::PeerGateways, registry::Registry, tunnels::clone_detection::IdentityEvent};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

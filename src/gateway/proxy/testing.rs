@@ -13,13 +13,15 @@ use tokio::{
 };
 use warren_api::convert::Snapshot;
 use warren_core::{
+    balance::routing_inputs::RoutingInputs,
     config::Resource,
-    group_view::MembershipRole,
+    group::{
+        membership::{MemberInfo, VoterSet, voters_of},
+        signed_config::{Setting, SignedConfig, testing},
+        state::HealthRecord,
+        view::MembershipRole,
+    },
     id::AgentId,
-    membership::{MemberInfo, VoterSet, voters_of},
-    routing_inputs::RoutingInputs,
-    signed_config::{Setting, SignedConfig, testing},
-    state::HealthRecord,
 };
 use warren_identity::{PeerIdentity, Validity};
 pub use warren_store::testing::{enroll_agents, name, open_test_store, test_agent_id, test_group_id};

@@ -21,9 +21,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 use warren_core::{
-    id::Tenant,
-    id::{AgentId, GatewayId, GroupId},
-    instance::INSTANCE_HEADER,
+    group::instance::INSTANCE_HEADER,
+    id::{AgentId, GatewayId, GroupId, Tenant},
 };
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
@@ -37,16 +36,18 @@ use warren_tunnel::{
 };
 
 use crate::{
-    agent_control_client,
-    client_info::ClientInfo,
-    clone_detection::{IdentityAccess, IdentityTracker},
-    error_response::text_response,
+    client::{error_response::text_response, info::ClientInfo},
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
-    tunnel_handshake_drain::{self, TunnelSetupError},
 };
+use clone_detection::{IdentityAccess, IdentityTracker};
+use handshake_drain::TunnelSetupError;
 
+pub mod agent_control_client;
+pub mod agent_monitor;
+pub mod clone_detection;
+pub(crate) mod handshake_drain;
 mod link_tests;
 
 /// Timeout for the hello exchange, and again for the first echo.
@@ -191,12 +192,12 @@ impl AgentTunnels {
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
     /// how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        tunnel_handshake_drain::drain_tunnels(&self.inner.bundles, &self.handles(), deadline).await
+        handshake_drain::drain_tunnels(&self.inner.bundles, &self.handles(), deadline).await
     }
 
     /// Closes every tunnel, and waits briefly for the agents to be notified.
     pub async fn close(&self) {
-        tunnel_handshake_drain::close_tunnels(&self.handles());
+        handshake_drain::close_tunnels(&self.handles());
         self.inner.tasks.close();
         // Do not wait long for an agent that has stopped reading.
         drop(timeout(Duration::from_secs(2), self.inner.tasks.wait()).await);
@@ -278,12 +279,8 @@ impl AgentTunnelsInner {
         remote_ip: Option<IpAddr>,
         permit: Permit<Tenant>,
     ) {
-        let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(
-            &self.bundles,
-            upgrading,
-            self.hello,
-        )
-        .await
+        let negotiated = match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, self.hello)
+            .await
         {
             Ok(negotiated) => negotiated,
             Err(error) => {

@@ -52,18 +52,16 @@ use warren_net::{
     preauth_pool::Pool,
 };
 use warren_proxy::{
-    agent_monitor::AgentMonitor,
     callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
     ingress::{Ingress, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
-    peer_listener::PeerListener,
     peer_relay::PeerRelay,
-    peering::{PeerConnector, PeerGateways},
+    peering::{PeerConnector, PeerGateways, peer_listener::PeerListener},
     registry::Registry,
     sessions::{AccessLog, SessionLog, SessionTracer},
     store_sync::StoreSync,
-    tunnels::{AgentTunnels, TunnelLimits},
+    tunnels::{AgentTunnels, TunnelLimits, agent_monitor::AgentMonitor},
 };
 use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, with_cached_reads};
 use warren_tunnel::Budget;

@@ -3,8 +3,8 @@
 use thiserror::Error;
 use warren_core::{
     id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId},
+    limits::quota::Quotas,
     metadata::Metadata,
-    quota::Quotas,
 };
 
 mod audit_entry;

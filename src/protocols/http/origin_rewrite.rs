@@ -2,7 +2,7 @@
 
 use warren_core::{
     config::{HostHeader, HttpConfig, HttpTls},
-    destination::Target,
+    net::destination::Target,
 };
 
 use super::CookieScope;

@@ -9,7 +9,7 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_util::either::Either;
-use warren_core::{destination::Target, secret_policy::AuthMethod};
+use warren_core::{net::destination::Target, secret_policy::AuthMethod};
 use warren_net::tls::{self, CertVerification, EmbeddedHandshake, TlsFailure, TlsStream};
 
 use super::{

@@ -8,10 +8,14 @@ use super::{AgentSubcommand, Cli, CliCommand};
 #[cfg(not(windows))]
 use crate::serve::agent as run_agent;
 use crate::{
+    cli::{completion, man},
     commands::{
-        agents, apply, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
-        events, groups, import, locks, login, man, notifications, readiness_probe, recover, resources,
-        secrets, sessions, site, site_key, status, tokens, top, users, version, webhooks, whoami,
+        access::{ca, callers, contexts, locks, login, tokens, users, whoami},
+        agents, apply, config, connect, customers, drill, groups, import,
+        monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
+        resources, secrets, sessions,
+        site::{self, doctor, recover, site_key},
+        version,
     },
     demo, install,
     output::{OutputFormat, print_stderr},

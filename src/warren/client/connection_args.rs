@@ -9,12 +9,12 @@ use std::{
 
 use clap::Args;
 use tonic::transport::Uri;
-use warren_core::destination::url_port;
+use warren_core::net::destination::url_port;
 use warren_net::text_file;
 
 use super::AdminClient;
 use crate::{
-    context_file::{self, ContextFile, SavedContext},
+    client::context_file::{self, ContextFile, SavedContext},
     exit::CliError,
 };
 

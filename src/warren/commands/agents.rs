@@ -13,10 +13,10 @@ use super::{
     metadata_flags::{FilterArgs, MetadataArgs},
 };
 use crate::{
+    cli::value_parsers::parse_lifetime,
     client::{AdminClient, with_deadline},
     exit::CliError,
     output::{OutputFormat, PaginationArgs, RowList, confirm, print, print_stderr},
-    value_parsers::parse_lifetime,
     views::{AgentView, ChangeOutput, DisplayTime, is_agent_online},
 };
 

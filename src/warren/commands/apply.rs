@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
-use warren_core::config_reader::{ConfigError, ConfigProblem, ProblemLocation, parse_yaml};
+use warren_core::settings::config_reader::{ConfigError, ConfigProblem, ProblemLocation, parse_yaml};
 use warren_gateway::{list_external_sources, read_external_values};
 
 use super::config::document;

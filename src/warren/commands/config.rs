@@ -164,7 +164,7 @@ async fn set_config(
     let request = v1::SetConfigRequest { group: group.clone(), document, expected_revision };
     let changed = with_deadline(api.config().set(request)).await?;
     for (name, resource) in &config.resources {
-        if let Some(warning) = warren_core::target_usage::device_warning(resource) {
+        if let Some(warning) = warren_core::status::target_usage::device_warning(resource) {
             print_stderr(format_args!(
                 "warning: resource `{name}`: {warning} (`health_check: {{disabled: true}}`)"
             ));

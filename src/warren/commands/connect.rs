@@ -18,12 +18,12 @@ use tokio::time::sleep;
 use warren_core::config::Protocol;
 
 use crate::{
+    cli::value_parsers::{InvalidValue, parse_timeout},
     client::ConnectionArgs,
     exit::CliError,
     output::{OutputFormat, print_stderr},
     ready_file,
     signals::ShutdownSignals,
-    value_parsers::{InvalidValue, parse_timeout},
 };
 
 mod exec;

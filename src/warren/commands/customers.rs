@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use warren_api::v1;
-use warren_core::quota::Quota;
+use warren_core::limits::quota::Quota;
 
 use super::{
     ApiCommand,

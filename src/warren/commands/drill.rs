@@ -11,16 +11,16 @@ use clap::Args;
 use tokio::time::{sleep, timeout};
 use warren_api::time;
 use warren_api::v1::{self, AgentStatus};
-use warren_core::config_reader::parse_duration;
+use warren_core::settings::config_reader::parse_duration;
 
 use super::connect::tunnel::ClientTunnel;
 use crate::{
+    cli::value_parsers::InvalidValue,
     client::{AdminClient, ConnectionArgs, with_deadline},
     exit::{CliError, Exit},
     exit_mapping::exit_code_of,
     output::{OutputFormat, print_stderr},
     signals::ShutdownSignals,
-    value_parsers::InvalidValue,
     views::is_agent_online,
 };
 

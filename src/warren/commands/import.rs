@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use warren_core::{id::Name, text_file};
+use warren_core::{id::Name, settings::text_file};
 
 use self::{
     plan::{AgentOs, ImportPlan, ImportedResource},

@@ -8,8 +8,8 @@ use warren_core::{
         AgentLabel, AgentRef, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown,
         spec::{AgentsSpec, HealthCheckSpec, ResourceSpec},
     },
-    destination::Target,
     id::Name,
+    net::destination::Target,
 };
 
 mod hosts_file;
@@ -270,7 +270,11 @@ fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result
     super::sessions::print_outdated_sessions(resource.outdated_sessions, Some(&resource.group));
     resource.no_auth_warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
     resource.warnings.iter().for_each(|warning| print_stderr(format!("warning: {warning}")));
-    if resource.warnings.iter().any(|warning| warning.ends_with(warren_core::target_usage::DEVICE_ADVICE)) {
+    if resource
+        .warnings
+        .iter()
+        .any(|warning| warning.ends_with(warren_core::status::target_usage::DEVICE_ADVICE))
+    {
         let ResourceDetails { name, group, .. } = &resource;
         print_stderr(format_args!(
             "hint: run `warren resources update {name} --group {group} --health-check off`"

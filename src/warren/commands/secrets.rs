@@ -9,7 +9,9 @@ use std::{
 use clap::{Args, Subcommand};
 use warren_api::{convert, v1};
 use warren_core::{
-    id::Name, sealed_secret_format::MAX_SEALED_VALUE_LEN, secret_policy::ValueKind, text_file::decode_secret,
+    id::Name,
+    secret_policy::{ValueKind, sealed_secret_format::MAX_SEALED_VALUE_LEN},
+    settings::text_file::decode_secret,
 };
 use zeroize::Zeroizing;
 

@@ -5,11 +5,11 @@ use jiff::Timestamp;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{ApiCommand, audit::to_api_timestamp};
+use super::{ApiCommand, monitoring::audit::to_api_timestamp};
 use crate::{
+    cli::value_parsers::parse_since,
     client::with_deadline,
     output::{OutputFormat, RowList, print_stderr},
-    value_parsers::parse_since,
     views::SessionView,
 };
 

@@ -10,7 +10,10 @@ use crate::output::OutputFormat;
 
 mod accept_folder;
 mod audit;
+pub(crate) mod doctor;
 mod pause;
+pub(crate) mod recover;
+pub(crate) mod site_key;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SiteCommand {

@@ -7,7 +7,7 @@ use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::whoami::CurrentUser;
+use super::access::whoami::CurrentUser;
 use crate::{
     client::{AdminClient, ConnectionArgs},
     output::{OutputFormat, TextPage, View, print_stderr},

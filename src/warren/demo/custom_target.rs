@@ -4,7 +4,7 @@ use anyhow::Context;
 use serde::Serialize;
 use tokio::time::sleep;
 use warren_api::v1;
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 use warren_tunnel::OpenResult;
 
 use super::cluster::{AGENTS, DemoCluster, DemoEndpoint, GROUP, POLL_INTERVAL, has_leader};

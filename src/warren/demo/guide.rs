@@ -4,7 +4,7 @@ use std::{env, fs, net::IpAddr, path::PathBuf};
 
 use anyhow::Context;
 use serde::Serialize;
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use super::{
     RESTART_DELAY,

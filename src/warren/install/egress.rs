@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, IsTerminal};
 
 use serde_json::Value;
-use warren_core::destination::{DestinationPattern, EgressRules};
+use warren_core::net::destination::{DestinationPattern, EgressRules};
 
 use super::{flags::AgentInstallArgs, settings};
 use crate::{exit::CliError, output::print_stderr};

@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand, ValueEnum};
 use warren_core::id::Name;
 
-use crate::{serve::SiteArgs, value_parsers::parse_timeout};
+use crate::{cli::value_parsers::parse_timeout, serve::SiteArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentServiceCommand {

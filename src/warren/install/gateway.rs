@@ -28,10 +28,10 @@ use super::{
     uninstall_plan::{UninstallOptions, plan_uninstall},
 };
 use crate::{
+    cli::value_parsers::parse_timeout,
     exit::CliError,
     output::{self, OutputFormat, print_stderr},
     serve::{GatewaySettings, gateway_overrides},
-    value_parsers::parse_timeout,
 };
 
 #[derive(Debug, Subcommand)]

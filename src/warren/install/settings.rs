@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context;
 use serde_json::{Map, Value, json};
 use warren_agent::{AgentConfig, ConfigOverrides};
-use warren_core::{
+use warren_core::settings::{
     config_reader::{ConfigError, parse_yaml},
     config_schema::KeyOverrides,
 };

@@ -19,11 +19,14 @@ use super::{
     nonempty_env_var, remove_ready_file, start_metrics_server,
 };
 use crate::{
-    otlp::{self, OtlpResource},
-    output, process_limits, ready_file, runtime,
+    output, ready_file, runtime,
+    serve::process_limits,
     signals::ShutdownSignals,
-    status_page::StatusSource,
-    telemetry::{GaugeRetention, Telemetry},
+    telemetry::{
+        GaugeRetention, Telemetry,
+        otlp::{self, OtlpResource},
+        status_page::StatusSource,
+    },
 };
 
 /// How long an agent may have no tunnel before its ready file is removed.

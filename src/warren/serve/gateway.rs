@@ -20,11 +20,14 @@ use super::{
 };
 use crate::{
     exit::CliError,
-    otlp::{self, OtlpResource},
     output::{self, OutputFormat},
-    process_limits, ready_file, runtime,
+    ready_file, runtime,
+    serve::process_limits,
     signals::ShutdownSignals,
-    telemetry::{GaugeRetention, Telemetry},
+    telemetry::{
+        GaugeRetention, Telemetry,
+        otlp::{self, OtlpResource},
+    },
 };
 
 mod import_export;

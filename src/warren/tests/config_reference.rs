@@ -8,9 +8,11 @@ use serde_json::{Map, Value, json};
 use warren_agent::{AgentConfig, ReloadableConfig};
 use warren_core::{
     config::{GroupDocument, MAX_LABELS},
-    config_reader::{ConfigError, ProblemLocation, parse_yaml},
-    config_schema::{ConfigSection, Key, Shape},
-    threads::MAX_THREADS,
+    settings::{
+        config_reader::{ConfigError, ProblemLocation, parse_yaml},
+        config_schema::{ConfigSection, Key, Shape},
+        threads::MAX_THREADS,
+    },
 };
 use warren_gateway::GatewayConfig;
 

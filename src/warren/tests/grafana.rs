@@ -6,7 +6,7 @@ use serde_json::Value;
 use warren_core::metric_description::MetricKind;
 
 use super::repo_root;
-use crate::metrics_catalog;
+use crate::telemetry::metrics_catalog;
 
 /// Labels that a scraper adds to every series.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];

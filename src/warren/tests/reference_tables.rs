@@ -10,7 +10,7 @@ use warren_core::{
 };
 
 use super::repo_root;
-use crate::{cli::Cli, metrics_catalog};
+use crate::{cli::Cli, telemetry::metrics_catalog};
 
 #[test]
 fn cli_reference_matches_the_code() {

@@ -16,8 +16,8 @@ use redb::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use warren_core::{
+    group::state::{FeatureLevel, GroupState},
     id::{AgentId, GroupId},
-    state::{FeatureLevel, GroupState},
 };
 use warren_identity::permissions;
 
@@ -27,9 +27,8 @@ use super::{
 };
 use crate::{
     error::OpenLogError,
-    persisted_gateway_trust::PersistedTrust,
-    raft_types::{LogEntry, LogId, Vote},
-    rpc_epoch_fence::LogIdentity,
+    raft::types::{LogEntry, LogId, Vote},
+    trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity},
 };
 
 const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");

@@ -8,7 +8,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 
-use warren_core::{id::AgentId, state::FeatureLevel};
+use warren_core::{group::state::FeatureLevel, id::AgentId};
 
 use super::{
     database::{DatabaseContents, DiskError, LogHeader, WriteOp, to_json},
@@ -16,11 +16,11 @@ use super::{
     writer::LogWriter,
 };
 use crate::{
-    divergence::contradicts_committed,
-    persisted_gateway_trust::PersistedTrust,
-    raft_types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
-    rpc_epoch_fence::LogIdentity,
-    term_check::vote_term,
+    raft::{
+        divergence::contradicts_committed,
+        types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
+    },
+    trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity, term_check::vote_term},
 };
 
 /// Maximum total size of the entries in one `AppendEntries` RPC, in bytes. A larger entry is sent alone.

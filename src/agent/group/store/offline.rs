@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use openraft::{CommittedLeaderId, Membership};
 use warren_core::{
+    group::state::GroupState,
     id::{AgentId, GroupId},
-    state::GroupState,
 };
 
 use super::{
@@ -16,9 +16,8 @@ use super::{
 };
 use crate::{
     error::OpenLogError,
-    persisted_gateway_trust::PersistedTrust,
-    raft_types::{LogEntry, LogId, RaftNode, StoredMembership, Vote},
-    rpc_epoch_fence::LogIdentity,
+    raft::types::{LogEntry, LogId, RaftNode, StoredMembership, Vote},
+    trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity},
 };
 
 /// A database that Raft is not using. No member can start on it while this value exists.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use warren_core::state::GroupState;
+use warren_core::group::state::GroupState;
 
 use super::database::{DiskError, from_json, to_json};
-use crate::raft_types::{LogId, RaftSnapshot, SnapshotMeta, StoredMembership};
+use crate::raft::types::{LogId, RaftSnapshot, SnapshotMeta, StoredMembership};
 
 /// A snapshot as stored on disk.
 #[derive(Debug, Clone)]

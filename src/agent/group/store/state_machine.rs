@@ -9,7 +9,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use warren_core::{id::AgentId, state::GroupState};
+use warren_core::{group::state::GroupState, id::AgentId};
 
 use super::{
     database::{DiskError, WriteOp},
@@ -17,7 +17,7 @@ use super::{
     to_storage_error,
     writer::LogWriter,
 };
-use crate::raft_types::{
+use crate::raft::types::{
     ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership, Types,
     is_admitted,
 };

@@ -12,10 +12,10 @@ use openraft::{
     testing::{StoreBuilder, Suite},
 };
 use tempfile::TempDir;
-use warren_core::state::{GroupCommand, Proposal, RequestId};
+use warren_core::group::state::{GroupCommand, Proposal, RequestId};
 
 use super::*;
-use crate::raft_types::{LogEntry, LogId, Types};
+use crate::raft::types::{LogEntry, LogId, Types};
 
 const GROUP: GroupId = GroupId::from_random(1);
 const ME: AgentId = AgentId::from_random(2);

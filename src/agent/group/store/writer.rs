@@ -17,7 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::database::{DiskError, RaftDatabase, WriteOp};
 use crate::{
-    disk_latency::DiskLatency, error::format_error_chain, metrics::RAFT_APPEND_DURATION, raft_types::Types,
+    error::format_error_chain, metrics::RAFT_APPEND_DURATION, raft::types::Types,
+    store::disk_latency::DiskLatency,
 };
 
 /// Maximum number of queued jobs. A full queue applies backpressure to Raft.

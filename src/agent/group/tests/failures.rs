@@ -5,8 +5,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 use warren_core::{
-    group_view::GroupView,
-    state::{HealthState, RequestId},
+    group::{
+        state::{HealthState, RequestId},
+        view::GroupView,
+    },
     status::ConditionKind,
 };
 

@@ -4,9 +4,11 @@ use openraft::{CommittedLeaderId, EntryPayload, raft::AppendEntriesRequest};
 use tonic::Code;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::{
+    group::{
+        signed_config::{MemberSettings, Setting},
+        state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection, RequestId},
+    },
     id::AgentId,
-    signed_config::{MemberSettings, Setting},
-    state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection, RequestId},
 };
 
 use super::{
@@ -15,7 +17,7 @@ use super::{
 };
 use crate::{
     JoinError, PeerDialer,
-    raft_types::{LogEntry, LogId, Types, Vote},
+    raft::types::{LogEntry, LogId, Types, Vote},
 };
 
 /// Returns an `AppendEntries` payload with a command that this version does not know.

@@ -23,12 +23,14 @@ use tonic::{
 };
 use warren_core::{
     config::Resource,
-    group_view::{GroupView, MembershipRole},
+    group::{
+        membership::MemberRemoval,
+        signed::Signed,
+        signed_config::{RevisionInput, Setting, SignedConfig, testing},
+        state::{GroupCommand, ProposalRejection, ProposalResult, RequestId, Revision},
+        view::{GroupView, MembershipRole},
+    },
     id::{AgentId, GroupId, Name},
-    membership::MemberRemoval,
-    signed::Signed,
-    signed_config::{RevisionInput, Setting, SignedConfig, testing},
-    state::{GroupCommand, ProposalRejection, ProposalResult, RequestId, Revision},
 };
 use warren_identity::TokenKey;
 

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use futures_util::poll;
 use openraft::ChangeMembers;
-use warren_core::group_view::MembershipRole;
+use warren_core::group::view::MembershipRole;
 
 use super::harness::{TestCluster, agent, voter_count};
 

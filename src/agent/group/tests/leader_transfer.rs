@@ -8,7 +8,7 @@ use tokio::{
 };
 use warren_core::{
     config::AgentAttributes,
-    state::{GroupCommand, RequestId},
+    group::state::{GroupCommand, RequestId},
 };
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent};

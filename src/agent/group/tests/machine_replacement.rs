@@ -21,7 +21,7 @@ async fn rolling_machine_replacement_keeps_quorum() {
         let new = old + 10;
         cluster
             .wait_for_view(new, "with a vote", |view| {
-                view.roles.get(&view.me) == Some(&warren_core::group_view::MembershipRole::Voter)
+                view.roles.get(&view.me) == Some(&warren_core::group::view::MembershipRole::Voter)
             })
             .await;
         cluster.stop(old).await;

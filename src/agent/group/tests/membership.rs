@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use openraft::RaftLogReader;
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::{
-    group_view::{GroupView, MembershipRole},
+use warren_core::group::{
     state::RequestId,
+    view::{GroupView, MembershipRole},
 };
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
@@ -68,7 +68,7 @@ async fn group_of_three_survives_leader_failure() {
     let other = *cluster.running.keys().last().unwrap();
     cluster
         .wait_for_view(other, "marking the dead member down", |view| {
-            view.state.members[&agent(dead)].health.status == warren_core::state::HealthState::Down
+            view.state.members[&agent(dead)].health.status == warren_core::group::state::HealthState::Down
         })
         .await;
 
@@ -76,7 +76,7 @@ async fn group_of_three_survives_leader_failure() {
     cluster.wait_for_view(dead, "caught up", |view| has_resource(view, "web")).await;
     cluster
         .wait_for_view(dead, "marked up again", |view| {
-            view.state.members[&agent(dead)].health.status == warren_core::state::HealthState::Up
+            view.state.members[&agent(dead)].health.status == warren_core::group::state::HealthState::Up
         })
         .await;
     assert_eq!(cluster.put_resource(dead, 3, "app").await, Ok(Ok(3)));

@@ -3,9 +3,11 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use warren_core::{
-    epoch_grant::{EpochGrant, GrantReason, SignedGrant},
-    group_view::GroupView,
-    signed::Signed,
+    group::{
+        epoch_grant::{EpochGrant, GrantReason, SignedGrant},
+        signed::Signed,
+        view::GroupView,
+    },
     status::ConditionKind,
 };
 use warren_identity::TokenKey;

@@ -11,9 +11,11 @@ use tonic::{Code, Status, transport::Channel};
 use warren_api::v1::{self, peer_client::PeerClient, peer_proposal_response::Outcome};
 use warren_core::{
     config::Resource,
+    group::{
+        signed_config::{ConfigUpdate, RevisionInput, SignedConfig, testing},
+        state::{GroupCommand, HealthState, Proposal, ProposalRejection, ProposalResult, RequestId},
+    },
     id::{AgentId, GroupId},
-    signed_config::{ConfigUpdate, RevisionInput, SignedConfig, testing},
-    state::{GroupCommand, HealthState, Proposal, ProposalRejection, ProposalResult, RequestId},
 };
 use warren_identity::TokenKey;
 
@@ -23,10 +25,9 @@ use super::{
 };
 use crate::{
     PeerDialer, TrustUpdate,
-    config_file::CONFIG_FILE,
-    leader_message_types::LeaderRequest,
-    raft_types::{LogEntry, LogId, Types},
-    store::DATABASE_FILE,
+    proposals::leader_message_types::LeaderRequest,
+    raft::types::{LogEntry, LogId, Types},
+    store::{DATABASE_FILE, config_file::CONFIG_FILE},
 };
 
 fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
@@ -141,7 +142,7 @@ async fn revoked_member_is_down_and_gets_no_entries() {
         cluster.group(number).update_trust(&revocation_of(3)).await.unwrap();
     }
     assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok(), "two of three decide");
-    let down = |view: &warren_core::group_view::GroupView| {
+    let down = |view: &warren_core::group::view::GroupView| {
         view.state.members[&agent(3)].health.status == HealthState::Down
             && !view.reachable_peers.contains(&agent(3))
     };

@@ -15,23 +15,27 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use warren_core::{
+    group::{
+        membership::MemberRemoval,
+        signed::Signed,
+        signed_config::{
+            MemberSettings, Setting, SignedConfig, StoredSecret,
+            testing::{self, TestKey},
+        },
+        state::{
+            FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState, Proposal,
+            RequestId,
+        },
+    },
     id::{AgentId, GroupId},
-    membership::MemberRemoval,
-    signed::Signed,
-    signed_config::{
-        MemberSettings, Setting, SignedConfig, StoredSecret,
-        testing::{self, TestKey},
-    },
-    state::{
-        FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState, Proposal,
-        RequestId,
-    },
 };
 
 use crate::{
-    leader_message_types::LeaderRequest,
-    raft_network::InstallSnapshotHeader,
-    raft_types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
+    proposals::leader_message_types::LeaderRequest,
+    raft::{
+        network::InstallSnapshotHeader,
+        types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
+    },
 };
 
 const BASELINE: &str =
@@ -134,7 +138,7 @@ fn proposals() -> Vec<Proposal> {
         detail: "refused".into(),
         password: None,
     };
-    let mut pauses = warren_core::pause::PauseLedger::default();
+    let mut pauses = warren_core::group::pause::PauseLedger::default();
     pauses.pause("agent-1", "nonce".into(), "key".into());
     let commands = [
         join(member),

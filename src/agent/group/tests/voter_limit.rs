@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_core::group_view::{GroupView, MembershipRole};
+use warren_core::group::view::{GroupView, MembershipRole};
 
 use super::harness::{TestCluster, agent, has_resource, voter_count};
 use crate::options::Tuning;

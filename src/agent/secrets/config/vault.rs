@@ -4,7 +4,8 @@ use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
 use thiserror::Error;
 use warren_core::{
-    config::TokenUrl, config_reader::SectionReader, config_section, destination::Target, text_value,
+    config::TokenUrl, config_section, net::destination::Target, settings::config_reader::SectionReader,
+    text_value,
 };
 use warren_identity::tls::check_ca_file;
 use warren_net::{dial::ViaProxy, kubernetes::DEFAULT_SERVICE_ACCOUNT_DIR};

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
 use tokio::time::timeout;
-use warren_core::{destination::Target, message_formatting};
+use warren_core::{message_formatting, net::destination::Target};
 use warren_net::http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust};
 use zeroize::Zeroizing;
 

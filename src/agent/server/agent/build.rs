@@ -25,35 +25,43 @@ use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTION
 
 use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask};
 use crate::{
-    advertise_address::initial_peer_address,
-    applications::ApplicationClient,
+    agent::{
+        log_buffer::LogBuffer,
+        status::{AgentInfo, StatusReader},
+    },
     audit_log::{AuditEntry, AuditLog},
-    bandwidth::BandwidthTask,
-    cert_renewal::{LateRenewal, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
-    control_service::ControlContext,
-    declaration_task::DeclarationTask,
-    disk_monitor::DiskMonitor,
-    enroll::{self, EnrollError},
-    enrollment_client::{self, FailoverClient},
-    folders::Folders,
-    gateway_list::{GatewayConnector, GatewayList},
-    gateway_tls::GatewayTls,
-    identity::{AgentIdentity, DataDir, StoredIdentityError, warn_if_not_saved},
-    local_services::LocalServices,
-    log_buffer::LogBuffer,
-    logins::LoginClient,
-    membership_task::MembershipTask,
+    identity::{
+        AgentIdentity, DataDir, StoredIdentityError,
+        cert_renewal::{LateRenewal, RenewalTask},
+        enroll::{self, EnrollError},
+        enrollment_client::{self, FailoverClient},
+        warn_if_not_saved,
+    },
+    membership::{
+        advertise_address::initial_peer_address,
+        declaration_task::DeclarationTask,
+        membership_task::MembershipTask,
+        pause::{PauseRequest, PauseState, PauseTask},
+        self_decommission::Decommission,
+    },
     metrics,
-    pause::{PauseRequest, PauseState, PauseTask},
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
-    probes::HealthChecker,
-    self_decommission::Decommission,
-    sessions::{MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders},
-    status::{AgentInfo, StatusReader},
-    targets::{EgressPolicy, TargetDialer},
-    uplink::{self, TunnelContext, Uplink},
-    usage_sampler::UsageMonitor,
+    sessions::{
+        MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders, bandwidth::BandwidthTask,
+        folders::Folders, local_services::LocalServices,
+    },
+    system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
+    targets::{
+        EgressPolicy, TargetDialer, applications::ApplicationClient, logins::LoginClient,
+        probes::HealthChecker,
+    },
+    uplink::{
+        self, TunnelContext, Uplink,
+        control_service::ControlContext,
+        gateway_list::{GatewayConnector, GatewayList},
+        gateway_tls::GatewayTls,
+    },
 };
 
 /// The agent failed to start.

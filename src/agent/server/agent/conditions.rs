@@ -8,8 +8,10 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    group_view::{GroupView, MembershipRole},
-    state::MemberAdminState,
+    group::{
+        state::MemberAdminState,
+        view::{GroupView, MembershipRole},
+    },
     status::{ConditionKind, ConditionSet},
 };
 use warren_net::conditions::ProcessConditions;
@@ -157,8 +159,8 @@ fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str)
 #[cfg(test)]
 mod tests {
     use warren_core::{
+        group::state::{GroupCommand, GroupState, Proposal, RequestId},
         id::AgentId,
-        state::{GroupCommand, GroupState, Proposal, RequestId},
     };
 
     use super::*;

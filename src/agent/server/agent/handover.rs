@@ -26,10 +26,10 @@ use warren_net::{
 
 use crate::{
     identity::{AgentIdentity, warn_if_not_saved},
-    membership_task::current_view,
+    membership::membership_task::current_view,
     peers::PeerListener,
-    probes::HealthChecker,
     sessions::SessionHandler,
+    targets::probes::HealthChecker,
     uplink::{ConnectedTunnels, UplinkStatus},
 };
 

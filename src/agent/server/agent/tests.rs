@@ -167,7 +167,7 @@ async fn rejected_token_fails_startup_with_reason() {
     let config = AgentConfig::load(None, overrides(&gateway, &site, "a", Some("old"))).unwrap();
     let error = Agent::build(config, Tracer::default()).await.unwrap_err();
     assert_eq!(error.exit_code(), 3);
-    let message = crate::enrollment_client::error_chain(&error);
+    let message = crate::identity::enrollment_client::error_chain(&error);
     assert!(message.contains("token_rotated") && message.contains("rotated away"), "{message}");
 
     let config = AgentConfig::load(None, overrides(&gateway, &site, "b", None)).unwrap();

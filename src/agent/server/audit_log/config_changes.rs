@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use warren_core::{group_view::GroupView, signed_config::SignedConfig, state::GroupState};
+use warren_core::group::{signed_config::SignedConfig, state::GroupState, view::GroupView};
 
 use super::{AuditEntry, AuditLog, entry::AuthorClaims};
 

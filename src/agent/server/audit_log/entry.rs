@@ -10,16 +10,16 @@ use std::{
 use serde::Serialize;
 use warren_core::{
     config::ResourceKind,
-    destination::EgressRules,
+    group::state::Revision,
     id::{AgentId, Name},
     message_formatting::truncate,
-    state::Revision,
+    net::destination::EgressRules,
 };
 use warren_secrets::SecretEvent;
 use warren_tunnel::OpenRequest;
 
 use super::{AuditFile, AuditLog, serialize_time};
-use crate::session_spans::SessionSummary;
+use crate::sessions::spans::SessionSummary;
 
 const MAX_PATH_BYTES: usize = 1_024;
 

@@ -4,10 +4,12 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use serde_json::{Value, json};
 use warren_core::{
-    config_reader::{SectionReader, ValueReader, format_duration},
-    config_schema::{ByteSize, ConfigValue},
     config_section,
     id::Name,
+    settings::{
+        config_reader::{SectionReader, ValueReader, format_duration},
+        config_schema::{ByteSize, ConfigValue},
+    },
 };
 use warren_exec::{CommandArgument, CommandLimits, CommandSet, CommandSpec, MCP_PATH, find_user};
 

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use warren_core::{config_schema::ByteSize, config_section, id::Name};
+use warren_core::{config_section, id::Name, settings::config_schema::ByteSize};
 use warren_files::{FolderConfig, WriteLimits};
 
 config_section! {

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, str::FromStr};
 
 use thiserror::Error;
-use warren_core::{config_section, destination::Target, text_value};
+use warren_core::{config_section, net::destination::Target, text_value};
 use warren_net::kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi, is_object_name};
 
 config_section! {

@@ -2,7 +2,7 @@
 
 use std::{env, path::Path, sync::mpsc, thread, time::Duration};
 
-use warren_core::config_reader::ProblemCollector;
+use warren_core::settings::config_reader::ProblemCollector;
 use warren_files::ProtectedPath;
 use warren_secrets::SecretSource;
 

@@ -2,7 +2,9 @@
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
-use warren_core::{config_reader::SectionReader, config_section, destination::DestinationPattern};
+use warren_core::{
+    config_section, net::destination::DestinationPattern, settings::config_reader::SectionReader,
+};
 use warren_identity::TrustStore;
 use warren_net::{
     dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env},

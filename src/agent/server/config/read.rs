@@ -5,10 +5,12 @@ use std::sync::Arc;
 use serde_json::{Map, Value, json};
 use warren_core::{
     config::MAX_LABELS,
-    config_reader::{ConfigError, SectionReader},
-    config_schema::ConfigSection,
-    destination::{EgressRules, MAX_DENIED_NAMES, Target},
     id::Name,
+    net::destination::{EgressRules, MAX_DENIED_NAMES, Target},
+    settings::{
+        config_reader::{ConfigError, SectionReader},
+        config_schema::ConfigSection,
+    },
 };
 use warren_identity::{SiteKey, tls::check_ca_file};
 use warren_net::{

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use warren_core::{
     config::TokenUrl,
-    config_reader::SectionReader,
     config_section,
-    destination::DestinationPattern,
     id::Name,
+    net::destination::DestinationPattern,
     secret_policy::{AccountLimits, MinTls, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
+    settings::config_reader::SectionReader,
 };
 use warren_net::text_file;
 use warren_secrets::{LocalSecret, SecretSource};
@@ -123,7 +123,7 @@ pub(super) fn build_secrets(sections: &BTreeMap<Name, SecretSection>) -> BTreeMa
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use warren_core::{
+    use warren_core::settings::{
         config_reader::{ProblemCollector, ValueReader, parse_yaml},
         config_schema::ConfigValue,
     };

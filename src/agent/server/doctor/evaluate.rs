@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_core::{destination::EgressRules, message_formatting};
+use warren_core::{message_formatting, net::destination::EgressRules};
 
 use super::{
     StepTimeout,

@@ -20,11 +20,12 @@ use super::{
 use crate::{
     agent::{StartError, load_extra_ca, read_ca_file},
     config::AgentConfig,
-    enroll::{self, EnrollError},
-    enrollment_client::error_chain,
-    gateway_tls::GatewayTls,
-    identity::{AgentIdentity, DataDir},
-    uplink,
+    identity::{
+        AgentIdentity, DataDir,
+        enroll::{self, EnrollError},
+        enrollment_client::error_chain,
+    },
+    uplink::{self, gateway_tls::GatewayTls},
 };
 
 const CA_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);

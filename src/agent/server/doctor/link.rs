@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{
     config::{AgentConfig, GatewayUrl},
-    enrollment_client::error_chain,
-    gateway_tls::GatewayTls,
+    identity::enrollment_client::error_chain,
+    uplink::gateway_tls::GatewayTls,
 };
 
 /// If the first probe takes longer than this, the others are sent. A probe needs three round trips, or five

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use warren_core::{group_view::GroupView, id::AgentId};
+use warren_core::{group::view::GroupView, id::AgentId};
 
 use super::{CheckRunner, check_result::CheckKind, evaluate};
 use crate::{

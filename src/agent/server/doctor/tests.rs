@@ -10,12 +10,12 @@ use tokio::{
 use super::*;
 use crate::{
     config::ConfigOverrides,
-    gateway_tls::tests::start_inspecting_proxy,
     testing::{
         TEST_TIMEOUT, TestSite,
         gateway::{FakeGateway, closed_port},
         start_echo_server, with_stopped_clock,
     },
+    uplink::gateway_tls::tests::start_inspecting_proxy,
 };
 
 /// Builds a config with data directory `data`. `extra_yaml` is the content of the config file.
@@ -274,7 +274,7 @@ async fn quick_start_target_check_applies_egress_policy() {
 
 #[test]
 fn missing_egress_allow_list_is_a_warning() {
-    let mut rules = warren_core::destination::EgressRules::default();
+    let mut rules = warren_core::net::destination::EgressRules::default();
     rules.deny.push("10.0.0.0/8".parse().unwrap());
     assert_eq!(evaluate::egress_check(&rules).status, CheckStatus::Warn);
     rules.allow.push("db.corp:5432".parse().unwrap());

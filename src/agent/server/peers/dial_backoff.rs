@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_core::{backoff::Backoff, id::AgentId};
+use warren_core::{id::AgentId, limits::backoff::Backoff};
 
 /// Maximum number of tracked peers. At the limit, peers that never authenticated are evicted.
 const MAX_TRACKED_PEERS: usize = 1_024;

@@ -19,8 +19,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 use warren_core::{
-    destination::{EgressDenial, Target},
     id::AgentId,
+    net::destination::{EgressDenial, Target},
 };
 use warren_group::{PeerCaller, PeerChannel, PeerDialer};
 use warren_identity::{PeerIdentity, SwappableKey, TlsError, TrustStore, ca::agent_server_name, tls};

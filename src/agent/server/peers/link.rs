@@ -23,7 +23,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, body::Body};
-use warren_core::{backoff::Backoff, id::AgentId};
+use warren_core::{id::AgentId, limits::backoff::Backoff};
 use warren_group::PeerChannel;
 use warren_identity::ca::agent_server_name;
 use warren_tunnel::{SessionError, peer_relay};
@@ -32,7 +32,7 @@ use super::{
     path_selector::{PathSelector, PeerPath},
     relay_endpoint::RelayEndpoint,
 };
-use crate::{enrollment_client::error_chain, metrics};
+use crate::{identity::enrollment_client::error_chain, metrics};
 
 const PING_METHOD: &str = "/warren.v1.Peer/Ping";
 const APPEND_METHOD: &str = "/warren.v1.Peer/Append";

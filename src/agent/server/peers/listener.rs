@@ -33,7 +33,10 @@ use warren_net::{
 use warren_tunnel::SessionStream;
 
 use super::ALPN;
-use crate::{enrollment_client::error_chain, identity::AgentIdentity, metrics};
+use crate::{
+    identity::{AgentIdentity, enrollment_client::error_chain},
+    metrics,
+};
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

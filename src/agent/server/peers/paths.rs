@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
-use warren_core::{group_view::GroupView, id::AgentId, status::ConditionKind};
+use warren_core::{group::view::GroupView, id::AgentId, status::ConditionKind};
 use warren_group::PeerChannel;
 use warren_net::conditions::ProcessConditions;
 

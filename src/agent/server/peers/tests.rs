@@ -16,7 +16,7 @@ use warren_identity::{ca::agent_server_name, tls};
 use super::*;
 use crate::{
     config::ReloadableConfig,
-    membership_task::{current_view, wait_until_member},
+    membership::membership_task::{current_view, wait_until_member},
     testing::{TEST_TIMEOUT, TestSite, fixed_egress_policy, permissive_config},
 };
 
@@ -72,7 +72,7 @@ async fn wrong_agent_at_peer_address_is_rejected() {
         .ping(v1::PingRequest::default())
         .await
         .unwrap_err();
-    let message = crate::enrollment_client::error_chain(&error);
+    let message = crate::identity::enrollment_client::error_chain(&error);
     assert!(message.contains("does not match the hostname"), "{message}");
     member.shutdown().await;
 }
@@ -102,7 +102,9 @@ async fn egress_policy_applies_to_peer_addresses() {
     let call = async |live: ReloadableConfig| {
         let dialer = TlsPeerDialer::new(&caller, fixed_egress_policy(live), "127.0.0.1:1").unwrap();
         let mut client = PeerClient::new(dialer.channel(expected_peer, &address));
-        crate::enrollment_client::error_chain(&client.ping(v1::PingRequest::default()).await.unwrap_err())
+        crate::identity::enrollment_client::error_chain(
+            &client.ping(v1::PingRequest::default()).await.unwrap_err(),
+        )
     };
     let deny_all = || {
         let mut live = permissive_config();

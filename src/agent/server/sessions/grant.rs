@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
     config::{GroupConfig, ResourceKind, ResourceType},
-    destination::{ResolvedNames, Target},
     id::Name,
+    net::destination::{ResolvedNames, Target},
     secret_policy::SecretPolicy,
-    target_usage::is_device_port,
+    status::target_usage::is_device_port,
 };
 
 use crate::{

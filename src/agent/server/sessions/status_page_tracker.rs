@@ -16,7 +16,7 @@ use warren_tunnel::{
 use super::grant::SessionGrant;
 use crate::{
     audit_log::{AuditEntry, AuditLog, AuditedSession, SessionTarget},
-    session_spans::SessionSummary,
+    sessions::spans::SessionSummary,
     time::now_ms,
 };
 

@@ -12,8 +12,7 @@ use warren_tunnel::{
 
 use super::*;
 use crate::{
-    folders::Folders,
-    local_services::LocalServices,
+    sessions::{folders::Folders, local_services::LocalServices},
     targets::EgressPolicy,
     testing::{TEST_TIMEOUT, TestMember, TestSite, permissive_config, start_echo_server},
 };
@@ -48,7 +47,7 @@ async fn start_traced_agent(site: &TestSite, limits: SessionLimits, tracer: Trac
 async fn bootstrap_member(site: &TestSite) -> TestMember {
     let member = site.start_member(1, 1).await;
     member.group.bootstrap().await.unwrap();
-    crate::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
+    crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
     member
 }
 
@@ -126,7 +125,7 @@ async fn session_relays_bytes_in_both_directions() {
 async fn database_is_not_contacted_without_an_authenticated_caller() {
     use warren_core::{
         config::{LoginConfig, LoginProtocol, SecretRef, TargetTls},
-        state::FeatureLevel,
+        group::state::FeatureLevel,
     };
 
     let site = TestSite::new();
@@ -210,7 +209,7 @@ async fn session_waits_for_pending_config_revision() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
     // The revision is committed first and held back, because an fsync can outlast the session's wait.
-    let (view_tx, view) = watch::channel(crate::membership_task::current_view(&member.group));
+    let (view_tx, view) = watch::channel(crate::membership::membership_task::current_view(&member.group));
     member.put_tcp_resource("echo", &start_echo_server().await.to_string()).await;
     let agent = serve_sessions(member, view, HIGH_LIMITS, Tracer::default());
     let release_revision = async {
@@ -218,7 +217,7 @@ async fn session_waits_for_pending_config_revision() {
         while agent.sessions.0.dial_permits.available_permits() == HIGH_LIMITS.pending_dials {
             tokio::task::yield_now().await;
         }
-        view_tx.send_replace(crate::membership_task::current_view(&agent.member.group));
+        view_tx.send_replace(crate::membership::membership_task::current_view(&agent.member.group));
     };
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("echo") };
     let both = async { tokio::join!(agent.gateway.open(request), release_revision) };

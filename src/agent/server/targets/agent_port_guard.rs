@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
 };
 
-use warren_core::destination::{Target, reaches_listener};
+use warren_core::net::destination::{Target, reaches_listener};
 
 use super::{DialFailure, TargetDialer};
 

@@ -8,7 +8,7 @@ use tokio::{
     time::{sleep_until, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
-use warren_core::destination::{DeniedNameCache, ResolvedNames};
+use warren_core::net::destination::{DeniedNameCache, ResolvedNames};
 
 use super::resolve::CanonicalResolver;
 use crate::config::ReloadableConfig;

@@ -5,9 +5,9 @@ use std::{io, net::IpAddr, time::Duration};
 use thiserror::Error;
 use warren_core::{
     config::StatusRange,
-    destination::{EgressDenial, Target},
     message_formatting,
-    target_health::CheckResult,
+    net::destination::{EgressDenial, Target},
+    status::target_health::CheckResult,
 };
 use warren_tunnel::OpenResult;
 

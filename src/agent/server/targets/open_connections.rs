@@ -1,6 +1,6 @@
 //! Tracks the sessions that hold a connection to each target, on this agent and on the others.
 //!
-//! [`warren_core::target_usage`] decides what they mean for health checks. Byte counters are sampled, so the
+//! [`warren_core::status::target_usage`] decides what they mean for health checks. Byte counters are sampled, so the
 //! data path does no extra work.
 
 use std::{
@@ -11,9 +11,9 @@ use std::{
 
 use parking_lot::Mutex;
 use warren_core::{
-    destination::Target,
     id::Name,
-    target_usage::{Occupancy, TargetUsage},
+    net::destination::Target,
+    status::target_usage::{Occupancy, TargetUsage},
 };
 use warren_tunnel::SessionMeter;
 

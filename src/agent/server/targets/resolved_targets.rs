@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_core::{config::MAX_RESOURCES, destination::Target};
+use warren_core::{config::MAX_RESOURCES, net::destination::Target};
 
 /// The addresses of each target that has a host name.
 pub(crate) type TargetAddresses = BTreeMap<Target, BTreeSet<IpAddr>>;

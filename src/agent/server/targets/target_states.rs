@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_core::{config::Resource, destination::Target, id::Name, status::ConditionKind};
+use warren_core::{config::Resource, id::Name, net::destination::Target, status::ConditionKind};
 
 /// How long after a failure one session tries the target again. Health checks normally do so earlier.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

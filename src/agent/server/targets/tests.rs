@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use tokio::net::{TcpListener, TcpSocket};
 use warren_core::{
     config::{GroupConfig, Resource},
+    group::state::GroupState,
     id::AgentId,
-    state::GroupState,
 };
 use warren_tunnel::OpenResult;
 

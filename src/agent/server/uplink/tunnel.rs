@@ -7,7 +7,7 @@ use std::{
 
 use hyper::header::{HeaderMap, HeaderValue};
 use tokio::sync::mpsc;
-use warren_core::{instance::INSTANCE_HEADER, uplink::DisconnectReason};
+use warren_core::{group::instance::INSTANCE_HEADER, uplink::DisconnectReason};
 use warren_net::{dial::DialError, tls::TlsFailure};
 use warren_tunnel::{
     CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle,
@@ -19,9 +19,8 @@ use warren_tunnel::{
 use super::{ConnectedTunnels, TunnelContext};
 use crate::{
     config::GatewayUrl,
-    enrollment_client::{REVOKED, error_chain},
-    gateway_tls::HandshakeObserver,
-    tunnel_verified_flag::TunnelVerification,
+    identity::enrollment_client::{REVOKED, error_chain},
+    uplink::{gateway_tls::HandshakeObserver, tunnel_verified_flag::TunnelVerification},
 };
 
 /// The HTTP status with which a gateway reports a missing client certificate.

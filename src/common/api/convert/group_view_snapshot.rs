@@ -9,15 +9,16 @@ use prost::Message;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration},
-    epoch_grant::RaftReport,
-    group_view::GroupView,
-    host_usage::HostUsage,
+    group::{
+        epoch_grant::RaftReport,
+        membership::{MemberInfo, Members, VoterStatement},
+        signed::Signed,
+        signed_config::ConfigVersion,
+        state::{FeatureLevel, HealthRecord, HealthState},
+        view::GroupView,
+    },
     id::{AgentId, Name},
-    membership::{MemberInfo, Members, VoterStatement},
-    signed::Signed,
-    signed_config::ConfigVersion,
-    state::{FeatureLevel, HealthRecord, HealthState},
-    status::{ConditionKind, ConditionScope},
+    status::{ConditionKind, ConditionScope, host_usage::HostUsage},
 };
 
 use super::{
@@ -258,7 +259,7 @@ fn bound_self_report(report: &mut v1::SelfReport) {
     report.resolved_targets.truncate(MAX_RESOURCES);
     report.resolved_targets.retain(|resolved| {
         resolved.target.len() <= MAX_FIELD_LEN
-            && resolved.addresses.len() <= warren_core::destination::MAX_ADDRESSES
+            && resolved.addresses.len() <= warren_core::net::destination::MAX_ADDRESSES
             && resolved.addresses.iter().all(|address| address.parse::<std::net::IpAddr>().is_ok())
     });
     report.resolved_targets.shrink_to_fit();
@@ -302,9 +303,11 @@ fn truncate_message(text: &mut String) {
 mod tests {
     use warren_core::{
         config::Resource,
-        group_view::MembershipRole,
-        signed_config::testing,
-        state::{GroupCommand, GroupState, HealthChange, Proposal, RequestId},
+        group::{
+            signed_config::testing,
+            state::{GroupCommand, GroupState, HealthChange, Proposal, RequestId},
+            view::MembershipRole,
+        },
     };
 
     use super::*;
@@ -359,7 +362,7 @@ mod tests {
         };
         let mut own = v1::SelfReport { sessions: 4, ..Default::default() };
         let mut vitals = HostUsage::default();
-        vitals.record(warren_core::host_usage::UsageMetric::FileDescriptors, 99, 100, 7);
+        vitals.record(warren_core::status::host_usage::UsageMetric::FileDescriptors, 99, 100, 7);
         convert::set_usage(&mut own, &vitals);
         let read = snapshot_from_proto(&snapshot_to_proto(&view, own.clone())).unwrap();
         assert_eq!(

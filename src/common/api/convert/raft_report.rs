@@ -1,6 +1,6 @@
 //! Encodes and decodes what a member reports about its Raft log.
 
-use warren_core::epoch_grant::RaftReport;
+use warren_core::group::epoch_grant::RaftReport;
 
 use super::ConvertError;
 use crate::v1;

@@ -1,6 +1,6 @@
 //! Encodes the TCP statistics of tunnels.
 
-use warren_core::tcp_stats::TunnelTcpStats;
+use warren_core::net::tcp_stats::TunnelTcpStats;
 
 use crate::{time, v1};
 

@@ -1,6 +1,6 @@
 //! Encodes and decodes an agent's CPU, memory, file descriptor and disk usage.
 
-use warren_core::host_usage::{HostUsage, UsageSample};
+use warren_core::status::host_usage::{HostUsage, UsageSample};
 
 use super::{ConvertError, health_status_from_proto, health_status_to_proto};
 use crate::{time, v1};

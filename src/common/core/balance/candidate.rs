@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    group::state::{HealthState, MemberAdminState, Revision},
     id::AgentId,
-    state::{HealthState, MemberAdminState, Revision},
 };
 
 /// The state of one member at the time a session is routed.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{
     FAILURE_LATENCY, MAX_CONSECUTIVE_FAILURES, SLOW_START_MIN_SHARE, circuit_breaker::CircuitBreaker,
 };
-use crate::timing::Timing;
+use crate::group::timing::Timing;
 
 /// Minimum weight of a new sample in the latency average, however soon it follows the previous one.
 const MIN_SAMPLE_WEIGHT: f64 = 0.2;

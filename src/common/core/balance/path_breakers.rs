@@ -18,7 +18,7 @@ use super::{
     comparison::{Assignment, Comparison, ComparisonResult},
     response_times::ResponseTimes,
 };
-use crate::{id::AgentId, state::Revision};
+use crate::{group::state::Revision, id::AgentId};
 
 /// A member's circuit breaker for a resource opens after this many consecutive sessions fail through that
 /// member but succeed through another.

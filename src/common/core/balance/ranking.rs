@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     config::Policy,
+    group::state::{HealthState, MemberAdminState},
     id::{AgentId, Name},
-    state::{HealthState, MemberAdminState},
 };
 
 /// Added to every latency estimate, in seconds, so that tiny differences do not outweigh session counts.

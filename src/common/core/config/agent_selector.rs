@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{
-    destination::Target,
     id::{AgentId, Name, NameError},
+    net::destination::Target,
 };
 
 /// Maximum number of labels of one agent or one selector.

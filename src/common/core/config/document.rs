@@ -12,9 +12,9 @@ use serde::Serialize;
 use super::{DocumentSource, GroupConfig, Resource};
 use crate::{
     bandwidth::BandwidthLimit,
-    config_reader::{ConfigError, SectionReader, is_blank, parse_yaml},
-    destination::EgressRules,
     id::Name,
+    net::destination::EgressRules,
+    settings::config_reader::{ConfigError, SectionReader, is_blank, parse_yaml},
 };
 
 /// The address on which the gateway accepts a resource's callers.
@@ -193,7 +193,7 @@ mod tests {
             let error = GroupDocument::parse("t", text).unwrap_err().to_string();
             assert!(error.contains("destinations.allow: must not be empty"), "{error}");
             let is_valid = |read: fn(SectionReader<'_>) -> GroupDocument| {
-                let problems = crate::config_reader::ProblemCollector::default();
+                let problems = crate::settings::config_reader::ProblemCollector::default();
                 read(SectionReader::root(parse_yaml("t", text).unwrap(), &problems));
                 problems.into_result("t", ()).is_ok()
             };

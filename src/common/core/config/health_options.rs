@@ -5,7 +5,7 @@ use std::{str::FromStr, time::Duration};
 use thiserror::Error;
 
 use super::keyword_enum::keywords;
-use crate::config_reader::parse_duration;
+use crate::settings::config_reader::parse_duration;
 
 /// The allowed range of health check intervals.
 const HEALTH_CHECK_INTERVALS: std::ops::RangeInclusive<Duration> =

@@ -6,7 +6,7 @@ use super::{
     login::{AccountName, SecretRef},
     oauth::OAuthConfig,
 };
-use crate::{destination::Target, id::Name};
+use crate::{id::Name, net::destination::Target};
 
 /// Target ports on which TLS is enabled by default.
 const TLS_PORTS: [u16; 2] = [443, 8443];

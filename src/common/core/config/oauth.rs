@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use thiserror::Error;
 
 use super::login::{AccountName, SecretRef};
-use crate::destination::Target;
+use crate::net::destination::Target;
 
 /// The OAuth client with which agents obtain access tokens for an application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

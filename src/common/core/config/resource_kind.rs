@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use super::{DatabaseUse, HttpConfig, KeywordError, LoginConfig, LoginProtocol, Policy, Protocol};
-use crate::{destination::Target, id::Name};
+use crate::{id::Name, net::destination::Target};
 
 /// The type of a resource, without its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

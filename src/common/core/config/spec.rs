@@ -199,7 +199,7 @@ impl TryFrom<String> for Interval {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        crate::config_reader::parse_duration(&text).map(Self).ok_or("invalid duration")
+        crate::settings::config_reader::parse_duration(&text).map(Self).ok_or("invalid duration")
     }
 }
 
@@ -278,7 +278,7 @@ impl From<&Resource> for ResourceSpec {
             policy: Some(resource.policy),
             resume_timeout: resource.resume_timeout.map(|timeout| Interval(timeout).into()),
             max_sessions: resource.max_sessions.map(u32::from),
-            max_session_age: resource.max_session_age.map(crate::config_reader::format_duration),
+            max_session_age: resource.max_session_age.map(crate::settings::config_reader::format_duration),
             bandwidth: resource.bandwidth.to_optional_string(),
             health_check: Some(HealthCheckSpec::from(resource)).filter(|check| !is_default(check)),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),

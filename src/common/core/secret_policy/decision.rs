@@ -3,7 +3,7 @@
 use thiserror::Error;
 
 use super::{MinTls, SecretPolicy, SecretUse, ValueKind, VirtualHost};
-use crate::{config::TokenUrl, destination::Target};
+use crate::{config::TokenUrl, net::destination::Target};
 
 /// Describes how the agent is about to use a secret, so that it can be checked against the secret's policy.
 #[derive(Debug, Clone, Copy)]

@@ -9,7 +9,7 @@ use std::{
 use super::PolicyError;
 use crate::{
     config::{TokenUrl, parse_header_name, parse_sha256_hex},
-    destination::Target,
+    net::destination::Target,
 };
 
 /// What a secret is used as.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{ConditionKind, ConditionSet, MemberObservations, MemberStatus, pluralize};
-use crate::state::MemberAdminState;
+use crate::group::state::MemberAdminState;
 
 /// The largest number of agents that a group can be expected to have.
 pub const MAX_EXPECTED_AGENTS: u32 = 1_000;

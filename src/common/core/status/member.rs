@@ -4,10 +4,10 @@ use std::time::SystemTime;
 
 use super::{Condition, ConditionKind, ConditionSet, Severity, pluralize};
 use crate::{
-    host_usage::HostUsage,
+    group::state::{HealthState, MemberAdminState},
     id::AgentId,
     message_formatting::display_timestamp,
-    state::{HealthState, MemberAdminState},
+    status::host_usage::HostUsage,
 };
 
 /// The status of one member.
@@ -325,9 +325,9 @@ fn short_reason(condition: &Condition) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use crate::status::{
         host_usage::UsageMetric,
-        status::testing::{disconnected_member, reachability, serving_member},
+        testing::{disconnected_member, reachability, serving_member},
     };
 
     fn reporting(kind: ConditionKind) -> MemberObservations {

@@ -1,7 +1,7 @@
 //! Test fixtures for members in common situations.
 
 use super::{MemberObservations, PeerReachability};
-use crate::state::MemberAdminState;
+use crate::group::state::MemberAdminState;
 
 pub(super) fn serving_member() -> MemberObservations {
     MemberObservations {

@@ -4,7 +4,7 @@ use std::{fmt, net::IpAddr, str::FromStr};
 
 use thiserror::Error;
 
-use crate::destination::Target;
+use crate::net::destination::Target;
 
 /// The standard port of OTLP over gRPC.
 const DEFAULT_PORT: u16 = 4_317;

@@ -4,9 +4,12 @@ use std::{fmt, path::PathBuf};
 
 use super::{CollectorUrl, OtlpHeader, OtlpHeaderError, SampleRatio};
 use crate::{
-    config_reader::SectionReader,
-    config_schema::{ConfigSection, TextCheck},
-    config_section, text_value,
+    config_section,
+    settings::{
+        config_reader::SectionReader,
+        config_schema::{ConfigSection, TextCheck},
+    },
+    text_value,
 };
 
 config_section! {
@@ -117,7 +120,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{
+    use crate::settings::{
         config_reader::ConfigError,
         config_schema::{ConfigValue, KeyOverrides},
     };

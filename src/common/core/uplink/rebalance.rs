@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use super::{GatewayHistory, MIN_REBALANCE_DELAY, SlotPhase, TunnelSlot, Uplink};
-use crate::backoff::Backoff;
+use crate::limits::backoff::Backoff;
 
 /// The backoff between dials to a gateway that has no tunnel.
 pub(super) const REBALANCE_BACKOFF: Backoff = Backoff::from_millis(0, 5_000, 300_000);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{DisconnectReason, VERIFY_TIMEOUT};
-use crate::backoff::Backoff;
+use crate::limits::backoff::Backoff;
 
 /// By default, the sessions of a broken tunnel wait this long for another tunnel.
 const RESUME_WINDOW: Duration = Duration::from_secs(30);

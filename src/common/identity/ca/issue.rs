@@ -12,8 +12,8 @@ use rcgen::{
 };
 use rustls_pki_types::{CertificateDer, ServerName};
 use warren_core::{
+    group::timing::Timing,
     id::{AgentId, GatewayId, GroupId},
-    timing::Timing,
 };
 
 use super::{AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, serial};

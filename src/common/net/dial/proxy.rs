@@ -11,7 +11,7 @@ use tokio::{
     io::{self, AsyncReadExt},
     time::timeout,
 };
-use warren_core::destination::{DestinationPattern, Target};
+use warren_core::net::destination::{DestinationPattern, Target};
 
 use super::{ConnectFuture, Connector, DialError, Direct};
 use crate::{
@@ -228,7 +228,7 @@ async fn read_password(path: &PathBuf) -> io::Result<String> {
         return Err(io::Error::other(format!("the file is larger than {MAX_PASSWORD_FILE_SIZE} bytes")));
     }
     // Editors add a trailing newline. Other whitespace may be part of the password.
-    Ok(warren_core::text_file::decode(bytes)?.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(warren_core::settings::text_file::decode(bytes)?.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.

@@ -1,6 +1,6 @@
 //! The conventional proxy environment variables, and the syntax of `NO_PROXY`.
 
-use warren_core::destination::{DestinationError, DestinationPattern};
+use warren_core::net::destination::{DestinationError, DestinationPattern};
 
 /// The name and value of the first variable that names a proxy for HTTPS. The value may contain a password.
 pub fn proxy_url() -> Option<(&'static str, String)> {

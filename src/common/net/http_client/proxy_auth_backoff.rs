@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Instant};
 
 use aws_lc_rs::digest;
 use parking_lot::Mutex;
-use warren_core::backoff::Backoff;
+use warren_core::limits::backoff::Backoff;
 
 /// A hash of a server, a proxy and the proxy's credentials, used as the key for backoff.
 ///

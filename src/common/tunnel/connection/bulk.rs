@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 use tracing::{debug, warn};
-use warren_core::{backoff::Backoff, message_formatting::error_chain};
+use warren_core::{limits::backoff::Backoff, message_formatting::error_chain};
 use warren_net::{dial::DialError, tls::TlsStream};
 
 use super::{Bundles, NegotiatedTunnel, SharedBundle, TunnelClosed, TunnelHandle, attach_tunnel};

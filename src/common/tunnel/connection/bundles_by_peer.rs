@@ -14,7 +14,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep_until},
 };
-use warren_core::tcp_stats::TunnelTcpStats;
+use warren_core::net::tcp_stats::TunnelTcpStats;
 use warren_net::handover::Generation;
 
 use super::{

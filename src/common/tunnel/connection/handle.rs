@@ -9,7 +9,7 @@ use std::{
 };
 
 use tokio::sync::watch;
-use warren_core::tcp_stats::TunnelTcpStats;
+use warren_core::net::tcp_stats::TunnelTcpStats;
 
 use super::{
     IncomingSession, OpenError, PendingOpen, SessionError, SessionStream, TunnelSignals,

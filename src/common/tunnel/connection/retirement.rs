@@ -3,7 +3,7 @@
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Instant};
 
 use tokio::time::sleep_until;
-use warren_core::retirement::time_for_drain;
+use warren_core::balance::retirement::time_for_drain;
 
 use super::bundle_state::{SharedBundle, now, register_waker};
 

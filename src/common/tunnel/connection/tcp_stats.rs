@@ -7,7 +7,7 @@ use std::{
 
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
-use warren_core::tcp_stats::TunnelTcpStats;
+use warren_core::net::tcp_stats::TunnelTcpStats;
 use warren_net::tcp_info::{TcpEndpoints, TcpInfo};
 
 use crate::{

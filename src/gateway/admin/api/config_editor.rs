@@ -9,8 +9,10 @@ use warren_control::{
 };
 use warren_core::{
     config::{GroupDocument, ListenAddress},
-    signed_config::{Setting, SignedConfig},
-    state::Revision,
+    group::{
+        signed_config::{Setting, SignedConfig},
+        state::Revision,
+    },
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_proxy::ingress::{IngressError, bind::parse_listen_address};

@@ -12,13 +12,15 @@ use warren_api::{
     v1::{self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 use warren_core::{
-    group_view::MembershipRole,
-    host_usage::{HostUsage, UsageMetric},
+    group::{
+        state::{DEFAULT_WEIGHT, HealthState, Revision},
+        view::MembershipRole,
+    },
     id::{AgentId, Name},
-    state::{DEFAULT_WEIGHT, HealthState, Revision},
     status::{
         Condition, ConditionKind, ConditionSet, GroupHealth, MemberAssessment, MemberStatus as Status,
         Severity,
+        host_usage::{HostUsage, UsageMetric},
     },
 };
 use warren_proxy::registry::{GroupHealthReport, GroupObservation, RemoteAgent, RoutingTable};

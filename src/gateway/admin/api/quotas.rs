@@ -4,8 +4,8 @@
 //! exceed a quota by as many objects as it may have concurrent requests.
 
 use warren_core::{
-    quota::{Quota, QuotaExceeded},
-    signed_config::{Setting, SignedConfig},
+    group::signed_config::{Setting, SignedConfig},
+    limits::quota::{Quota, QuotaExceeded},
 };
 
 use super::ScopedApi;

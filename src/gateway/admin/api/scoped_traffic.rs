@@ -1,8 +1,8 @@
 //! Access to the traffic history, filtered by a user's scope.
 
 use parking_lot::RwLockReadGuard;
-use warren_proxy::{
-    sessions::{NO_GROUP, SessionLog},
+use warren_proxy::sessions::{
+    NO_GROUP, SessionLog,
     traffic::{GroupHistory, HistoryRange, RecentFailure, Timeline, TrafficHistory, TrafficSeries},
 };
 use warren_store::{GroupRecord, Scope};

@@ -8,9 +8,12 @@ use std::net::SocketAddr;
 
 use tonic::Code;
 use warren_api::v1::RenewRequest;
-use warren_core::{instance::AgentInstance, message_formatting::display_duration, timing::Timing};
+use warren_core::{
+    group::{instance::AgentInstance, timing::Timing},
+    message_formatting::display_duration,
+};
 use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
-use warren_proxy::clone_detection::{IdentityAccess, IdentityEvent};
+use warren_proxy::tunnels::clone_detection::{IdentityAccess, IdentityEvent};
 use warren_store::{
     AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer, clock::now_s,
 };

@@ -17,8 +17,9 @@ use thiserror::Error;
 use tonic::Code;
 use tracing::warn;
 use warren_core::{
-    id::GroupId, keyed_rate_limit::RateLimit, message_formatting::error_chain,
-    preauth_admission::client_source_address,
+    id::GroupId,
+    limits::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address},
+    message_formatting::error_chain,
 };
 use warren_identity::{
     Jwks,
@@ -35,8 +36,8 @@ use super::AUDIT_DEDUP_INTERVAL;
 use crate::{
     audit::ANONYMOUS_ACTOR,
     context::AdminContext,
+    enroll::service_account_rule::{RemoteCluster, ServiceAccountRule},
     error::Problem,
-    service_account_rule::{RemoteCluster, ServiceAccountRule},
 };
 
 /// How long the local cluster's keys are used before they are fetched again.

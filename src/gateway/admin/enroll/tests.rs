@@ -6,7 +6,7 @@ use warren_api::v1::{
 };
 use warren_core::id::{AgentId, GroupId, TokenId};
 use warren_identity::{PrivateKey, TokenClaims, TokenKey, peer_identity::Validity};
-use warren_proxy::client_info::REASON_HEADER;
+use warren_proxy::client::info::REASON_HEADER;
 use warren_store::AuditFilter;
 
 use super::*;

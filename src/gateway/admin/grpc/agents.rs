@@ -14,10 +14,12 @@ use warren_api::{
 };
 use warren_control::runtime::remove_member;
 use warren_core::{
+    group::{
+        signed_config::{MemberSettings, Setting, SignedConfig},
+        state::{HealthState, MAX_TIER, MAX_WEIGHT, MemberAdminState},
+    },
     id::{AgentId, Name},
     metadata::MetadataUpdate,
-    signed_config::{MemberSettings, Setting, SignedConfig},
-    state::{HealthState, MAX_TIER, MAX_WEIGHT, MemberAdminState},
 };
 use warren_proxy::registry::RoutingTable;
 use warren_store::{AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated, clock::now_s};

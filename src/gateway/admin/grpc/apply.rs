@@ -18,10 +18,10 @@ use warren_api::{
 };
 use warren_core::{
     config::ListenAddress,
-    config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
+    group::signed_config::{Setting, SignedConfig},
     id::GroupId,
-    quota::Quota,
-    signed_config::{Setting, SignedConfig},
+    limits::quota::Quota,
+    settings::config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
 };
 use warren_identity::bearer_secret;
 use warren_proxy::{
@@ -36,12 +36,11 @@ use crate::{
         ScopedApi,
         config_editor::{ConfigEditor, check_listen_allowed},
     },
-    auth::Actor,
+    auth::{Actor, method_table},
+    enroll::service_account_rule::ServiceAccountRule,
     error::Problem,
     grpc::groups::delete_group,
-    method_table,
-    preauth_limits::ApiState,
-    service_account_rule::ServiceAccountRule,
+    limits::preauth_limits::ApiState,
 };
 
 mod document;

@@ -14,9 +14,9 @@ use warren_api::{
 };
 use warren_core::{
     config::{SourceAcl, parse_network},
-    config_reader::format_duration,
     id::{CallerId, GroupId, Name},
-    quota::Quota,
+    limits::quota::Quota,
+    settings::config_reader::format_duration,
 };
 use warren_identity::bearer_secret;
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
@@ -32,7 +32,7 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
-    request_account::run_blocking,
+    limits::request_account::run_blocking,
     validate,
 };
 

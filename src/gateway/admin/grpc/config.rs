@@ -14,9 +14,8 @@ use warren_api::{
 };
 use warren_core::{
     config::GroupDocument,
-    config_reader::{ConfigError, ConfigProblem, ProblemLocation},
-    signed_config::SignedConfig,
-    state::Revision,
+    group::{signed_config::SignedConfig, state::Revision},
+    settings::config_reader::{ConfigError, ConfigProblem, ProblemLocation},
 };
 use warren_store::{GroupRecord, repository::group_states::HistoryRecord};
 

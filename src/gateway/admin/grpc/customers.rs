@@ -12,8 +12,8 @@ use warren_api::{
 };
 use warren_core::{
     id::CustomerId,
+    limits::quota::{MAX_LIMIT, Quota, Quotas},
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
-    quota::{MAX_LIMIT, Quota, Quotas},
 };
 use warren_store::{CustomerRecord, GroupRecord, Scope, Updated, clock::now_s};
 

@@ -9,8 +9,8 @@ use warren_api::v1::{
 };
 use warren_core::{
     id::GroupId,
+    limits::quota::Quota,
     metadata::{Metadata, MetadataUpdate},
-    quota::Quota,
     status::MAX_EXPECTED_AGENTS,
 };
 use warren_store::{GroupRecord, Scope, Updated, clock::now_s};

@@ -10,7 +10,7 @@ use warren_api::{
         LockKind, locks_server::Locks,
     },
 };
-use warren_core::{id::LockId, quota::Quota};
+use warren_core::{id::LockId, limits::quota::Quota};
 use warren_store::{LockRecord, LockTarget, Scope, audit_writer::scope_ids, clock::now_s};
 
 use super::{AdminServices, RpcResult};

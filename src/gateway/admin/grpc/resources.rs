@@ -17,11 +17,13 @@ use warren_api::{
 };
 use warren_core::{
     config::{ListenAddress, Resource, spec::ResourceSpec},
+    group::{
+        signed_config::{Setting, SettingKey, SignedConfig},
+        state::HealthState,
+    },
     id::{AgentId, Name},
     message_formatting::redact_address,
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
-    signed_config::{Setting, SettingKey, SignedConfig},
-    state::HealthState,
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_proxy::registry::RoutedResource;
@@ -388,7 +390,7 @@ pub(crate) fn resource_to_proto(
             .chain(needs_choice.then(|| {
                 format!("the port is closed, because it would have no authentication; {ACCESS_ADVICE}")
             }))
-            .chain(warren_core::target_usage::device_warning(&resource.resource))
+            .chain(warren_core::status::target_usage::device_warning(&resource.resource))
             .collect(),
         problems: overview.errors_for_resource(name),
         failing_targets: overview.health.evaluation.failing_targets.get(name).cloned().unwrap_or_default(),

@@ -12,9 +12,9 @@ use warren_api::{
     },
 };
 use warren_core::{
+    group::signed_config::{Setting, SignedConfig, StoredSecret},
     id::Name,
-    sealed_secret_format::SealedSecret,
-    signed_config::{Setting, SignedConfig, StoredSecret},
+    secret_policy::sealed_secret_format::SealedSecret,
 };
 use warren_identity::{SitePublicKey, bearer_secret::hash_secret};
 use warren_store::{GroupRecord, clock::now_ms};

@@ -13,7 +13,9 @@ use warren_api::{
         tokens_server::Tokens,
     },
 };
-use warren_core::{id::TokenId, message_formatting::error_chain, metadata::MetadataUpdate, quota::Quota};
+use warren_core::{
+    id::TokenId, limits::quota::Quota, message_formatting::error_chain, metadata::MetadataUpdate,
+};
 use warren_identity::TokenClaims;
 use warren_store::{
     Creator, GroupRecord, TokenRecord,
@@ -24,8 +26,8 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination, revoke_issued_credentials::creator_name},
     auth::Actor,
+    enroll::install_commands::{InstallRequest, build_install_commands},
     error::Problem,
-    install_commands::{InstallRequest, build_install_commands},
     validate,
 };
 

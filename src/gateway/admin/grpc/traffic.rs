@@ -11,7 +11,7 @@ use warren_api::{
         traffic_server::Traffic,
     },
 };
-use warren_proxy::traffic::{CurrentCounts, GroupHistory, HistoryRange, TrafficCounts};
+use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange, TrafficCounts};
 use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};

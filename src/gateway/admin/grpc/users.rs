@@ -13,7 +13,7 @@ use warren_api::{
         SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
     },
 };
-use warren_core::{id::UserId, quota::Quota};
+use warren_core::{id::UserId, limits::quota::Quota};
 use warren_identity::bearer_secret;
 use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s};
 

@@ -32,18 +32,20 @@ use tracing::{debug, info};
 use warren_api::v1::{GetAgentRequest, GetGroupStatusRequest};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_proxy::{
-    client_info::{ClientInfo, REASON_HEADER},
+    client::info::{ClientInfo, REASON_HEADER},
     peering::PeerGateway,
 };
 use warren_tunnel::{OpenRequest, TunnelHandle};
 
 use crate::{
     api::ScopedApi,
-    auth::{self, Actor},
+    auth::{
+        self, Actor,
+        method_table::{self, RoutingTarget},
+    },
     error::{NO_AGENT_AVAILABLE, Problem},
     framing::{FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, unreadable_body_error},
-    method_table::{self, RoutingTarget},
-    preauth_limits::ApiState,
+    limits::preauth_limits::ApiState,
 };
 
 /// Marks a request that a peer gateway has forwarded.

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_api::v1::ApplyRequest;
-use warren_core::{backoff::Backoff, status::ConditionKind};
+use warren_core::{limits::backoff::Backoff, status::ConditionKind};
 use warren_net::text_file;
 use warren_proxy::metrics::set_setup_file_applied;
 
@@ -30,7 +30,7 @@ use crate::{
         self,
         external_values::{list_external_sources, read_external_values},
     },
-    preauth_limits::ApiState,
+    limits::preauth_limits::ApiState,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

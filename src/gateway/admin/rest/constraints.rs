@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use warren_core::{
     config::MAX_TARGETS,
+    group::state::{MAX_TIER, MAX_WEIGHT},
     metadata::{LABEL_KEY_PATTERN, MAX_DISPLAY_NAME_CHARS, MAX_LABELS, MAX_VALUE_CHARS},
-    state::{MAX_TIER, MAX_WEIGHT},
     status::MAX_EXPECTED_AGENTS,
 };
 

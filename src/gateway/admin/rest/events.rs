@@ -31,9 +31,9 @@ use serde_json::Value;
 use tokio::{sync::mpsc, time::sleep};
 use tonic::Code;
 use tower::ServiceExt;
-use warren_proxy::client_info::ClientInfo;
+use warren_proxy::client::info::ClientInfo;
 
-use crate::{auth, error::Problem, preauth_limits::ApiState};
+use crate::{auth, error::Problem, limits::preauth_limits::ApiState};
 
 mod lifecycle_cursor;
 mod stream_throttle;

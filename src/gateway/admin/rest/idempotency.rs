@@ -26,7 +26,7 @@ use crate::{
     auth,
     error::{NO_AGENT_AVAILABLE, Problem},
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
-    preauth_limits::ApiState,
+    limits::preauth_limits::ApiState,
 };
 
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";

@@ -10,7 +10,7 @@ use axum::{
 };
 use serde_json::json;
 use tonic::{Code, Status};
-use warren_proxy::client_info::REASON_HEADER;
+use warren_proxy::client::info::REASON_HEADER;
 
 use crate::error::{FIELD_KEY, MAYBE_APPLIED_KEY, Problem};
 

@@ -26,12 +26,14 @@ use warren_api::{
     },
 };
 use warren_core::{
-    group_view::{GroupView, MembershipRole},
+    group::{
+        membership::MemberRemoval,
+        signed::Signed,
+        signed_config::ConfigUpdate,
+        state::{GroupCommand, GroupState, Proposal, RequestId},
+        view::{GroupView, MembershipRole},
+    },
     id::{AgentId, GroupId},
-    membership::MemberRemoval,
-    signed::Signed,
-    signed_config::ConfigUpdate,
-    state::{GroupCommand, GroupState, Proposal, RequestId},
 };
 use warren_identity::PeerIdentity;
 use warren_tunnel::{Budget, CloseReason, Hello, OpenResult, SessionKind, TunnelHandle, echo};
@@ -161,7 +163,7 @@ impl FakeSite {
 impl FakeAgent {
     fn new(agent: AgentId) -> Self {
         let mut state = GroupState::default();
-        state.level = warren_core::state::FeatureLevel::NEWEST;
+        state.level = warren_core::group::state::FeatureLevel::NEWEST;
         let command = GroupCommand::Join {
             member: agent,
             name: "first".into(),

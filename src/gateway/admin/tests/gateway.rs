@@ -21,7 +21,7 @@ use warren_api::v1::{
 use warren_control::runtime::Control;
 use warren_core::{
     id::{AgentId, GatewayId},
-    quota::{Quota, Quotas},
+    limits::quota::{Quota, Quotas},
 };
 use warren_gateway_config::{
     config::{GatewayConfig, GatewayOverrides},
@@ -29,7 +29,7 @@ use warren_gateway_config::{
 };
 use warren_identity::{IdentityError, PeerIdentity, PrivateKey};
 use warren_proxy::{
-    client_info::{ClientInfo, REASON_HEADER},
+    client::info::{ClientInfo, REASON_HEADER},
     dispatch::{DispatchLimits, Dispatcher},
     ingress::Ingress,
     peering::forwarded_api,

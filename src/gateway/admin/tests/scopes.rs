@@ -16,7 +16,7 @@ use super::{
     transport::Transport,
     webhooks::record_event,
 };
-use crate::method_table::METHODS;
+use crate::auth::method_table::METHODS;
 
 /// The IDs or the names of one tenant's records.
 #[derive(Debug, Clone, Default)]

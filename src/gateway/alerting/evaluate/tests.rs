@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Instant};
 
-use warren_core::state::{HealthRecord as Said, HealthState};
+use warren_core::group::state::{HealthRecord as Said, HealthState};
 use warren_proxy::{
     registry::{AgentObservation, GroupFacts, RoutedMember, RoutingTable, TunnelObservation, evaluate_group},
     testing::group_at,

@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    group::state::HealthState,
     id::{AgentId, GatewayId, GroupId, Name},
-    state::HealthState,
     status::GroupHealth,
 };
 use warren_proxy::registry::RoutingTable;

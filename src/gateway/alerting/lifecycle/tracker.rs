@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    group::timing::{Timing, millis},
     id::{AgentId, Name},
     status::GroupHealth,
-    timing::{Timing, millis},
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use warren_core::{config_reader::SectionReader, config_section, text_value};
+use warren_core::{config_section, settings::config_reader::SectionReader, text_value};
 
 use super::{PublicUrl, values::ConfigValueError};
 

@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, fmt, path::PathBuf, str::FromStr};
 
 use hyper::http::Uri;
 use thiserror::Error;
-use warren_core::{config_reader::SectionReader, config_section, id::Name, text_value};
+use warren_core::{config_section, id::Name, settings::config_reader::SectionReader, text_value};
 use warren_identity::tls::check_ca_file;
 
 mod smtp_server;

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use hyper::Uri;
-use warren_core::{config_reader::SectionReader, config_section};
+use warren_core::{config_section, settings::config_reader::SectionReader};
 use warren_identity::tls::check_ca_file;
 use warren_store::UserRole;
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use thiserror::Error;
-use warren_core::{destination::url_port, text_value};
+use warren_core::{net::destination::url_port, text_value};
 
 text_value!(AccessLogTarget, PortRange, PublicUrl);
 text_value!(Alias => |alias| alias.as_str());

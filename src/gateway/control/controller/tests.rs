@@ -2,12 +2,13 @@
 
 use warren_core::{
     config::{QuickStartDeclaration, Resource, SourceAcl},
-    group_view::MembershipRole,
-    membership::MemberInfo,
-    membership::Members,
-    signed_config::{
-        MemberSettings,
-        testing::{self, TestKey},
+    group::{
+        membership::{MemberInfo, Members},
+        signed_config::{
+            MemberSettings,
+            testing::{self, TestKey},
+        },
+        view::MembershipRole,
     },
 };
 

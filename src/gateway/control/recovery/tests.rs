@@ -1,4 +1,4 @@
-use warren_core::{
+use warren_core::group::{
     epoch_grant::RaftReport,
     membership::{MemberInfo, VoterSet},
 };

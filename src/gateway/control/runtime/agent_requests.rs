@@ -12,9 +12,8 @@ use tonic::{Code, Status, transport::Channel};
 use tracing::debug;
 use warren_api::v1::{self, control_client::ControlClient, propose_response::Outcome};
 use warren_core::{
+    group::{membership::MemberRemoval, signed::Signed},
     id::{AgentId, GroupId, Name},
-    membership::MemberRemoval,
-    signed::Signed,
 };
 use warren_proxy::registry::Registry;
 
@@ -95,7 +94,8 @@ pub async fn fetch_agent_log(
 ) -> Option<Result<v1::LogResponse, Status>> {
     let controls = wait_for_control_clients(registry, group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
     let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
-    client = client.max_decoding_message_size(warren_proxy::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
+    client = client
+        .max_decoding_message_size(warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
     let result = timeout_at(Instant::now() + AGENT_REQUEST_TIMEOUT, client.log(request)).await;
     let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
     Some(result.map(tonic::Response::into_inner))

@@ -2,9 +2,11 @@
 
 use tracing::{info, warn};
 use warren_core::{
-    epoch_grant::{EpochGrant, GrantReason},
+    group::{
+        epoch_grant::{EpochGrant, GrantReason},
+        signed_config::SignedConfig,
+    },
     id::GroupId,
-    signed_config::SignedConfig,
 };
 use warren_proxy::metrics::{count_config_restore, count_epoch_grant};
 use warren_store::{AuditRecord, Store, audit_writer};

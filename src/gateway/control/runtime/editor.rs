@@ -10,8 +10,8 @@ use thiserror::Error;
 use tokio::{sync::MutexGuard, time::timeout};
 use tracing::warn;
 use warren_core::{
-    quota::{Quota, QuotaExceeded},
-    signed_config::{Setting, SignedConfig},
+    group::signed_config::{Setting, SignedConfig},
+    limits::quota::{Quota, QuotaExceeded},
 };
 use warren_net::sampled;
 pub use warren_proxy::ingress::PortPolicy;

@@ -6,7 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::{epoch_grant::GrantReason, id::AgentId, timing::Timing};
+use warren_core::{
+    group::{epoch_grant::GrantReason, timing::Timing},
+    id::AgentId,
+};
 use warren_store::{AgentRecord, Approval, Result, clock::now_s};
 
 use super::GroupHandle;

@@ -23,14 +23,16 @@ use warren_api::{
     v1::{self, propose_response::Outcome},
 };
 use warren_core::{
-    epoch_grant::{EpochGrant, GrantReason},
+    balance::routing_inputs::RoutingInputs,
+    group::{
+        epoch_grant::{EpochGrant, GrantReason},
+        signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
+        state::AppliedProposal,
+        timing::millis,
+    },
     id::{AgentId, GroupId},
-    keyed_rate_limit::RateLimit,
+    limits::keyed_rate_limit::RateLimit,
     message_formatting::truncate,
-    routing_inputs::RoutingInputs,
-    signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
-    state::AppliedProposal,
-    timing::millis,
 };
 use warren_net::sampled;
 use warren_proxy::{
@@ -356,8 +358,8 @@ impl GroupHandle {
         let _permit = self.services.registry.wait_for_fetch_permit(self.id).await;
         let client =
             self.services.registry.control_client(self.id, agent).ok_or("the agent is not connected")?;
-        let mut client =
-            client.max_decoding_message_size(warren_proxy::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
+        let mut client = client
+            .max_decoding_message_size(warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
         let request = v1::ExportConfigRequest { version: Some(convert::config_version_to_proto(version)) };
         let response =
             timeout(FETCH_TIMEOUT, client.export_config(request)).await.map_err(|error| error.to_string())?;

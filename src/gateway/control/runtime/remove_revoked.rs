@@ -14,10 +14,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 use warren_api::v1::propose_response::Outcome;
 use warren_core::{
+    group::{membership::MemberRemoval, signed::Signed, timing::Timing},
     id::{AgentId, GroupId},
-    membership::MemberRemoval,
-    signed::Signed,
-    timing::Timing,
 };
 use warren_proxy::registry::Registry;
 use warren_store::{Store, audit_writer};

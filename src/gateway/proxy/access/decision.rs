@@ -175,8 +175,8 @@ impl EntryPoint {
 mod tests {
     use warren_core::{
         config::ResourceKind,
+        group::signed_config::{SignedConfig, testing},
         id::CallerId,
-        signed_config::{SignedConfig, testing},
     };
 
     use super::{

@@ -48,7 +48,7 @@ use super::{
 use crate::{
     access::Denial,
     metrics::{RejectionReason, count_rejection},
-    tunnel_handshake_drain,
+    tunnels::handshake_drain,
 };
 
 mod client;
@@ -123,7 +123,7 @@ impl CallerTunnels {
 
     /// Refuses new sessions and waits up to `deadline` for open ones to end. Returns how many were reset.
     pub(super) async fn drain(&self, deadline: Duration) -> usize {
-        tunnel_handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
+        handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
     }
 
     pub(super) fn announce_handover(&self) {
@@ -136,7 +136,7 @@ impl CallerTunnels {
     }
 
     pub(super) fn close(&self) {
-        tunnel_handshake_drain::close_tunnels(&self.handles());
+        handshake_drain::close_tunnels(&self.handles());
     }
 
     fn handles(&self) -> Vec<TunnelHandle> {
@@ -191,17 +191,16 @@ impl CallerTunnels {
             gateway_id: self.gateway.number(),
             ..Hello::for_generation(generation, connection_seq, 0)
         };
-        let handshake =
-            match tunnel_handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
-                Ok(handshake) => handshake,
-                Err(error) => {
-                    return debug!(
-                        caller = &*principal.name,
-                        error = &error as &dyn Error,
-                        "caller tunnel handshake failed"
-                    );
-                }
-            };
+        let handshake = match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
+            Ok(handshake) => handshake,
+            Err(error) => {
+                return debug!(
+                    caller = &*principal.name,
+                    error = &error as &dyn Error,
+                    "caller tunnel handshake failed"
+                );
+            }
+        };
         if handshake.peer.is_bulk_connection() {
             drop(permit);
             return Box::pin(self.serve_bulk_connection(handshake, &principal)).await;

@@ -12,7 +12,7 @@ use warren_protocols::{
 use warren_store::{ResourceGrant, StoreError};
 use warren_tunnel::accept_websocket::UpgradeError;
 
-use crate::{dispatch::OpenFailure, error_response::failure_response};
+use crate::{client::error_response::failure_response, dispatch::OpenFailure};
 
 #[derive(Debug, Error)]
 pub(super) enum CallerError {

@@ -36,7 +36,7 @@ use tracing::{debug, trace};
 use warren_core::{
     config::{Protocol, Resource, ResourceKind},
     id::Tenant,
-    preauth_admission::client_source_address,
+    limits::preauth_admission::client_source_address,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
 use warren_net::{
@@ -57,8 +57,10 @@ use warren_tunnel::RetirementHandle;
 use super::{CallerError, CallerServices};
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, PortLease},
-    client_address::{peek_first_byte, request_address},
-    error_response::rejection_response,
+    client::{
+        address::{peek_first_byte, request_address},
+        error_response::rejection_response,
+    },
     metrics::count_rejected_request,
     sessions::ResourceKey,
 };

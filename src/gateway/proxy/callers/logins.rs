@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rustls::{ServerConfig, server::ClientHello};
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
-use warren_core::{config::LoginProtocol, keyed_rate_limit::RateLimit};
+use warren_core::{config::LoginProtocol, limits::keyed_rate_limit::RateLimit};
 use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::{AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT},

@@ -13,9 +13,11 @@ use std::{
 use serde::Serialize;
 use warren_core::{
     config::{Protocol, Resource},
-    destination::without_final_dot,
     id::{GroupId, Name},
-    resource_hostname::{Domain, HostLabel},
+    net::{
+        destination::without_final_dot,
+        resource_hostname::{Domain, HostLabel},
+    },
 };
 
 use super::{error::CallerError, revocation::RevocationTracker};

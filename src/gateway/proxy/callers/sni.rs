@@ -6,7 +6,7 @@
 //! tcp--cache-….apps.example.com     TCP     only from allowed networks, with `trust_source_networks`
 //! ```
 //!
-//! [`warren_core::resource_hostname`] defines the host names. A client that names no resource but offers a
+//! [`warren_core::net::resource_hostname`] defines the host names. A client that names no resource but offers a
 //! login protocol's ALPN ID, as PostgreSQL's direct TLS and TDS 8.0 do, selects the resource in its login.
 
 use std::{
@@ -27,8 +27,8 @@ use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 use super::{Callers, LoginRoute};
 use crate::{
     access::{Access, AccessRequest, Denial},
+    client::error_response::rejection_response,
     dispatch::SessionPurpose,
-    error_response::rejection_response,
     sessions::ResourceKey,
 };
 

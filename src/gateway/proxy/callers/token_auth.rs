@@ -11,7 +11,7 @@ use warren_store::{CallerRecord, Store, UserRole, clock::now_s};
 use super::{error::CallerError, revocation::RevocationTracker};
 use crate::{
     access::{CallerPermissions, Principal},
-    token_lookup::{TokenLookup, TokenOwner},
+    callers::token_lookup::{TokenLookup, TokenOwner},
 };
 
 /// Maximum length of a token, in bytes. Longer ones are rejected without a lookup.

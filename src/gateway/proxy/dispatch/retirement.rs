@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Instant};
 use futures_util::future::OptionFuture;
 use tokio::time::sleep_until;
 use tokio_util::task::AbortOnDropHandle;
-use warren_core::{id::AgentId, retirement::time_for_age};
+use warren_core::{balance::retirement::time_for_age, id::AgentId};
 use warren_protocols::{activity::ActivityTracker, idle_gate::IdleGate};
 use warren_tunnel::RetirementHandle;
 

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_core::{id::AgentId, state::Revision};
+use warren_core::{group::state::Revision, id::AgentId};
 use warren_net::handover::Generation;
 use warren_tunnel::{OpenResult, SessionMeter};
 

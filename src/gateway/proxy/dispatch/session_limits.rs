@@ -4,8 +4,10 @@ use std::net::IpAddr;
 
 use warren_core::{
     id::Tenant,
-    preauth_admission::client_source_address,
-    quota::{Quota, QuotaExceeded},
+    limits::{
+        preauth_admission::client_source_address,
+        quota::{Quota, QuotaExceeded},
+    },
 };
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 

@@ -9,10 +9,10 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_core::{
-    backoff::Backoff,
     config::ResourceType,
+    group::signed_config::SignedConfig,
     id::{GroupId, Name},
-    signed_config::SignedConfig,
+    limits::backoff::Backoff,
 };
 use warren_net::listener;
 

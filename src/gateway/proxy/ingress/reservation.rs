@@ -11,8 +11,8 @@ use std::{
 use tracing::warn;
 use warren_core::{
     config::ListenAddress,
+    group::signed_config::{Setting, SignedConfig},
     id::{GroupId, Name},
-    signed_config::{Setting, SignedConfig},
 };
 use warren_gateway_config::config::PortRange;
 use warren_net::listener::Listener;

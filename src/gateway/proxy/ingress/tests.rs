@@ -6,8 +6,8 @@ use tokio::{
 };
 use warren_core::{
     config::{Resource, ResourceKind, ResourceType},
+    group::signed_config::{Setting, SignedConfig, testing},
     id::CustomerId,
-    signed_config::{Setting, SignedConfig, testing},
 };
 use warren_gateway_config::config::GatewayConfig;
 use warren_store::{CustomerRef, GroupRecord, PortOwner};

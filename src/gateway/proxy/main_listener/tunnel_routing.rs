@@ -16,8 +16,7 @@ use warren_tunnel::replica::{TunnelRoute, requested_generation};
 use super::{MainListener, MainPortClient};
 use crate::{
     callers::{CallerRequestKind, Callers},
-    client_info::ClientInfo,
-    error_response::text_response,
+    client::{error_response::text_response, info::ClientInfo},
     metrics::count_forwarded_tunnel,
     peering::forwarded_tunnel::forwarded_client,
 };

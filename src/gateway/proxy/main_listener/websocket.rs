@@ -20,7 +20,7 @@ use warren_tunnel::{
 
 use super::{MainListener, MainPortClient};
 use crate::{
-    error_response::text_response,
+    client::error_response::text_response,
     metrics::{RejectionReason, count_rejected_request, count_rejection},
 };
 

@@ -16,7 +16,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
-use warren_core::{backoff::Backoff, id::GatewayId, message_formatting::error_chain};
+use warren_core::{id::GatewayId, limits::backoff::Backoff, message_formatting::error_chain};
 use warren_identity::ca::gateway_server_name;
 use warren_net::{
     dial::{DialError, Direct},
@@ -33,7 +33,7 @@ use warren_tunnel::{
 };
 
 use super::PeerGateways;
-use crate::tunnel_handshake_drain;
+use crate::tunnels::handshake_drain;
 
 /// How often the list of gateways is read if the store sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -284,13 +284,13 @@ impl PeerGateways {
     /// reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         match self.inner.bundles.get() {
-            Some(bundles) => tunnel_handshake_drain::drain_tunnels(bundles, &self.tunnels(), deadline).await,
+            Some(bundles) => handshake_drain::drain_tunnels(bundles, &self.tunnels(), deadline).await,
             None => 0,
         }
     }
 
     /// Closes all outbound peer tunnels.
     pub fn close(&self) {
-        tunnel_handshake_drain::close_tunnels(&self.tunnels());
+        handshake_drain::close_tunnels(&self.tunnels());
     }
 }

@@ -11,7 +11,7 @@ use tracing::debug;
 use warren_identity::IdentityError;
 use warren_tunnel::IncomingSession;
 
-use crate::client_info::ClientInfo;
+use crate::client::info::ClientInfo;
 
 /// Timeout for the session, which carries one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

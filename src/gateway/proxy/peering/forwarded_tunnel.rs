@@ -29,7 +29,7 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
-use warren_core::{id::GatewayId, instance::INSTANCE_HEADER};
+use warren_core::{group::instance::INSTANCE_HEADER, id::GatewayId};
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::{dial::DialError, tls::TlsStream};
 use warren_tunnel::{
@@ -40,7 +40,7 @@ use warren_tunnel::{
 };
 
 use super::{PeerGateways, dialer::dial_peer};
-use crate::client_info::ClientInfo;
+use crate::client::info::ClientInfo;
 
 const ADDRESS_HEADER: &str = "warren-client-address";
 /// Carries the agent's certificate, as DER in base64.

@@ -9,8 +9,8 @@ use tokio::time::sleep;
 use tracing::info;
 use warren_core::{
     balance::TunnelAvailability,
+    group::state::{HealthState, MemberAdminState},
     id::{AgentId, GroupId, Name},
-    state::{HealthState, MemberAdminState},
 };
 use warren_tunnel::CloseReason;
 

@@ -16,9 +16,11 @@ use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
-    balance::{Balancer, OpenOutcome, OutlierEvidence, PathOutcome, Response, RetryBudget, RoutedSession},
+    balance::{
+        Balancer, OpenOutcome, OutlierEvidence, PathOutcome, Response, RetryBudget, RoutedSession,
+        routing_inputs::RoutingInputs,
+    },
     id::{AgentId, CustomerId, GroupId, Name},
-    routing_inputs::RoutingInputs,
 };
 use warren_tunnel::{CloseReason, Liveness};
 

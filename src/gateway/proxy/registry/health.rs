@@ -8,9 +8,11 @@ use std::{
 use warren_api::{convert, v1::FailingTarget};
 use warren_core::{
     config::{HealthCheckMode, Resource},
-    group_view::MembershipRole,
+    group::{
+        state::{HealthState, MemberAdminState},
+        view::MembershipRole,
+    },
     id::{AgentId, Name},
-    state::{HealthState, MemberAdminState},
     status::{
         CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment, GroupHealth,
         GroupObservations, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
@@ -23,7 +25,7 @@ use super::{
     AgentObservation, AgentUsage, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent,
     RoutingTable, state_copies::count_u32,
 };
-use crate::traffic::GroupStateSample;
+use crate::sessions::traffic::GroupStateSample;
 
 mod failing_targets;
 
@@ -553,7 +555,7 @@ mod tests {
     use std::{sync::Arc, time::Instant};
 
     use warren_api::convert::Snapshot;
-    use warren_core::state::HealthRecord as ReportedHealth;
+    use warren_core::group::state::HealthRecord as ReportedHealth;
     use warren_store::testing::{name, test_agent_id, test_group_id};
     use warren_tunnel::Liveness;
 

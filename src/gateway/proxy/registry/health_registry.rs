@@ -19,7 +19,7 @@ use warren_net::conditions::ProcessConditions;
 use warren_store::{AgentRecord, GroupRecord, LockTarget};
 
 use super::{GroupHealthReport, HealthSummary, Registry, evaluate_group};
-use crate::traffic::GroupStateSample;
+use crate::sessions::traffic::GroupStateSample;
 
 /// Maximum number of ports that the gateway's own condition names.
 const MAX_NAMED_PORTS: usize = 5;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::RwLock;
 use warren_core::{
     id::{CustomerId, Tenant},
-    quota::{Quota, Quotas},
+    limits::quota::{Quota, Quotas},
 };
 use warren_store::{Store, StoreError};
 

@@ -11,9 +11,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use warren_api::v1::ReportedTargetFailure;
 use warren_core::{
+    group::state::{HealthRecord, HealthState, Revision},
     id::{AgentId, GatewayId, GroupId, Name},
     message_formatting::truncate,
-    state::{HealthRecord, HealthState, Revision},
     status::{Condition, ConditionKind, ConditionSet},
 };
 

@@ -15,7 +15,7 @@ use tokio::{
 };
 use warren_core::{
     id::{AgentId, GroupId},
-    quota::{Quota, QuotaExceeded},
+    limits::quota::{Quota, QuotaExceeded},
 };
 
 use super::Registry;

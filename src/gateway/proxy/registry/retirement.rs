@@ -7,11 +7,12 @@ use std::{
 
 use tokio::time::sleep;
 use warren_core::{
-    balance::{Candidate, RoutingRequest, TunnelAvailability, count_excess_sessions},
+    balance::{
+        Candidate, RoutingRequest, TunnelAvailability, count_excess_sessions, retirement::delay_for_request,
+    },
     config::{Policy, Protocol, Resource},
+    group::state::MemberAdminState,
     id::{AgentId, GroupId, Name},
-    retirement::delay_for_request,
-    state::MemberAdminState,
 };
 
 use super::{AgentUsage, GroupEntry, Registry, RoutingTable, group::GroupEntryState};

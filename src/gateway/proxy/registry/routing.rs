@@ -11,8 +11,8 @@ use warren_core::{
         TunnelAvailability,
     },
     config::Policy,
+    group::state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
     id::{AgentId, GatewayId, Name},
-    state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
 };
 use warren_tunnel::{Liveness, shaper::ShaperPair};
 

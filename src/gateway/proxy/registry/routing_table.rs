@@ -7,13 +7,15 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use warren_api::convert::Snapshot;
 use warren_core::{
+    balance::routing_inputs::RoutingInputs,
     config::{AgentAttributes, ListenAddress, Resource},
-    group_view::MembershipRole,
+    group::{
+        membership::{MemberInfo, VoterSet},
+        signed_config::{Entry, MemberSettings, SignedConfig},
+        state::{HealthRecord, HealthState, MemberAdminState, Revision},
+        view::MembershipRole,
+    },
     id::{AgentId, Name},
-    membership::{MemberInfo, VoterSet},
-    routing_inputs::RoutingInputs,
-    signed_config::{Entry, MemberSettings, SignedConfig},
-    state::{HealthRecord, HealthState, MemberAdminState, Revision},
 };
 
 use super::RemoteAgent;

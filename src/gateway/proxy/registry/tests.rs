@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use warren_core::{
-    balance::OpenOutcome, config::GroupConfig, signed_config::Setting, state::HealthState,
+    balance::OpenOutcome,
+    config::GroupConfig,
+    group::{signed_config::Setting, state::HealthState},
     status::GroupHealth,
 };
 use warren_tunnel::Liveness;
@@ -186,7 +188,7 @@ async fn one_voter_cannot_mark_others_down() {
     }
     // Agent 3 has the same config, but claims that the others are down and that there is no quorum.
     let mut lie = Snapshot { quorum: false, leader: None, ..group_at(3, &[1, 2, 3], &["db"]).snapshot };
-    let down = || warren_core::state::HealthRecord { status: HealthState::Down, ..Default::default() };
+    let down = || warren_core::group::state::HealthRecord { status: HealthState::Down, ..Default::default() };
     for number in [1, 2] {
         lie.resource_health.insert((test_agent_id(number), name("db")), down());
         lie.member_health.insert(test_agent_id(number), down());
@@ -208,7 +210,7 @@ async fn routing_picks_healthy_agent_and_counts_session() {
     let one = connect_agent(&registry, 1, echo_handler).await;
     let two = connect_agent(&registry, 2, echo_handler).await;
     let mut view = group_at(1, &[1, 2], &["db"]);
-    let down = warren_core::state::HealthRecord { status: HealthState::Down, ..Default::default() };
+    let down = warren_core::group::state::HealthRecord { status: HealthState::Down, ..Default::default() };
     view.snapshot.resource_health.insert((test_agent_id(1), name("db")), down);
     view.clone().report(&registry, &one.tunnel);
     registry.apply_snapshot(&two.tunnel, Snapshot { member: test_agent_id(2), ..view.snapshot });

@@ -10,8 +10,7 @@ use std::{
 
 use warren_core::{
     id::{GroupId, Name},
-    keyed_rate_limit::RateLimit,
-    preauth_admission::client_source_address,
+    limits::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address},
 };
 
 use super::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord};

@@ -9,7 +9,9 @@ use parking_lot::RwLock;
 use warren_core::id::GroupId;
 
 use super::{NO_GROUP, SessionLog, SessionRecord, live_record::ActiveSession, search::BATCH_SIZE};
-use crate::traffic::{EdgeKey, EdgeSample, FailureSource, RecentFailure, TrafficHistory, TrafficSample};
+use crate::sessions::traffic::{
+    EdgeKey, EdgeSample, FailureSource, RecentFailure, TrafficHistory, TrafficSample,
+};
 
 impl SessionLog {
     /// Adds what has happened since the last call to the byte metrics and to the traffic history.

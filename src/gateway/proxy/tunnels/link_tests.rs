@@ -19,7 +19,7 @@ use warren_tunnel::{
 };
 
 use super::AgentTunnelRejection;
-use crate::error_response::text_response;
+use crate::client::error_response::text_response;
 
 /// Limits on the tests that are running or cooling down.
 const MAX_TESTS: usize = 8;

@@ -12,12 +12,12 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval, sleep},
 };
 use tracing::{debug, info, warn};
-use warren_core::{id::GroupId, status::ConditionKind, timing::Timing};
+use warren_core::{group::timing::Timing, id::GroupId, status::ConditionKind};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{
     group_metrics::{self, GaugeSeries},
     metrics,
-    traffic::SAMPLE_INTERVAL_S,
+    sessions::traffic::SAMPLE_INTERVAL_S,
 };
 use warren_store::{AgentRecord, StoreError, StoreHealth, clock::now_ms, with_cached_reads};
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_core::timing::Timing;
+use warren_core::group::timing::Timing;
 
 /// How long every route must be lost. A peer that has crashed counts as having agents for 10 s, and its agents need
 /// this gateway to be ready.

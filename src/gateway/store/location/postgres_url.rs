@@ -68,7 +68,7 @@ impl PostgresUrl {
             Some(PasswordSource::Encoded(text)) => ResolvedPassword::Encoded(text.clone()),
             Some(PasswordSource::Text(text)) => ResolvedPassword::Text(text.clone()),
             Some(PasswordSource::File(path)) => {
-                let text = warren_core::text_file::decode(std::fs::read(path)?)?;
+                let text = warren_core::settings::text_file::decode(std::fs::read(path)?)?;
                 ResolvedPassword::Text(
                     text.strip_suffix('\n').unwrap_or(&text).trim_end_matches('\r').to_owned(),
                 )

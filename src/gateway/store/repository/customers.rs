@@ -1,6 +1,6 @@
 //! Customers, which own groups.
 
-use warren_core::{id::CustomerId, metadata::MetadataUpdate, quota::Quotas};
+use warren_core::{id::CustomerId, limits::quota::Quotas, metadata::MetadataUpdate};
 
 use super::{
     callers,

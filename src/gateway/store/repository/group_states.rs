@@ -5,10 +5,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use warren_core::{
+    group::{
+        signed::Signed,
+        signed_config::{ConfigHead, ConfigUpdate, Setting, SignedConfig},
+        state::Revision,
+    },
     id::{CustomerId, GroupId, Name},
-    signed::Signed,
-    signed_config::{ConfigHead, ConfigUpdate, Setting, SignedConfig},
-    state::Revision,
 };
 
 use super::{audit_log, dedicated_ports, listeners, resource_metadata};

@@ -2,8 +2,8 @@
 
 use warren_core::{
     config::{ListenAddress, ResourceType},
+    group::signed_config::{Setting, SignedConfig},
     id::{GroupId, Name, Tenant},
-    signed_config::{Setting, SignedConfig},
 };
 
 use super::dedicated_ports::MIN_REUSE_DELAY_S;

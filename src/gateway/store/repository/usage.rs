@@ -1,6 +1,6 @@
 //! Measures what a tenant has in the store, for its quotas.
 
-use warren_core::{id::Tenant, quota::Quota};
+use warren_core::{id::Tenant, limits::quota::Quota};
 
 use crate::{
     Result,

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use warren_core::{
     config::Resource,
-    signed_config::{RevisionInput, Setting, SignedConfig, testing},
+    group::signed_config::{RevisionInput, Setting, SignedConfig, testing},
 };
 
 use super::*;

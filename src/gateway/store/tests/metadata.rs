@@ -80,9 +80,9 @@ pub(super) async fn resource_metadata_is_per_group(test: TestStore) {
 
     rows.update(one, &web, &saved.update_to(&Metadata::default()), |_| true).await.unwrap();
     let (created, _) = commit(store, one, &Default::default(), "db", ":1").await;
-    let deleted = warren_core::signed_config::testing::edited(
+    let deleted = warren_core::group::signed_config::testing::edited(
         &created,
-        vec![warren_core::signed_config::Setting::Resource(db, None)],
+        vec![warren_core::group::signed_config::Setting::Resource(db, None)],
     );
     store.group_states().commit(one, &created, &deleted, vec![audit_entry(1)]).await.unwrap();
     store.groups().delete(two, NOW).await.unwrap();

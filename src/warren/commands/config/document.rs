@@ -9,7 +9,7 @@ use std::{
 use serde_json::Value;
 use warren_core::{
     config::{GroupConfig, GroupDocument},
-    config_reader::{ConfigError, parse_yaml},
+    settings::config_reader::{ConfigError, parse_yaml},
 };
 use warren_net::text_file;
 

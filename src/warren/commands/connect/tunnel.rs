@@ -20,8 +20,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
-    backoff::Backoff,
     config::{LoginProtocol, Protocol},
+    limits::backoff::Backoff,
     message_formatting::display_duration,
 };
 use warren_net::dial::DialError;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use warren_api::v1;
-use warren_core::config_reader::parse_duration;
+use warren_core::settings::config_reader::parse_duration;
 
 use crate::{client::AdminClient, commands::sessions::paginate, output::print_stderr};
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Write, path::Path};
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use warren_core::{config::GroupDocument, destination::Target, id::Name};
+use warren_core::{config::GroupDocument, id::Name, net::destination::Target};
 
 use super::source::{Finding, ImportError, SourceNode};
 

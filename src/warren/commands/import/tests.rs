@@ -6,7 +6,7 @@ use clap::Parser;
 use proptest::prelude::*;
 use serde_json::json;
 use warren_agent::{AgentConfig, ConfigOverrides};
-use warren_core::{config::GroupDocument, config_reader::parse_yaml};
+use warren_core::{config::GroupDocument, settings::config_reader::parse_yaml};
 
 use super::{
     plan::{AgentOs, ImportPlan},

@@ -7,8 +7,8 @@ use std::fmt;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use warren_core::{
-    config_reader::{ConfigError, ConfigProblem, ProblemLocation},
     id::Name,
+    settings::config_reader::{ConfigError, ConfigProblem, ProblemLocation},
 };
 
 use super::{

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use warren_core::{
     config::TokenUrl,
-    destination::DestinationPattern,
+    net::destination::DestinationPattern,
     secret_policy::{
         AccountLimits, MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost,
     },

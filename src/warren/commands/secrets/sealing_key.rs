@@ -11,10 +11,10 @@ use warren_core::id::GroupId;
 use warren_identity::SitePublicKey;
 
 use crate::{
-    commands::site_key::{parse_site_key, read_key_file},
+    client::site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins},
+    commands::site::site_key::{parse_site_key, read_key_file},
     exit::{CliError, Exit},
     output::{confirm, print_stderr},
-    site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins},
 };
 
 /// Returns the public key that `--site-key` gives, either directly or as a file. Without the flag, returns

@@ -14,9 +14,9 @@ use warren_agent::AuditFile;
 
 use super::DataDirArg;
 use crate::{
+    cli::value_parsers::parse_since,
     exit::CliError,
     output::{self, OutputFormat, print_stderr},
-    value_parsers::parse_since,
 };
 
 const EVENTS: [&str; 17] = [

@@ -35,7 +35,10 @@ use super::{
     owner_files::{OwnerMark, Upgrade, UpgradeResult, now_ms},
     predecessors::serve_successors,
 };
-use crate::{metrics_catalog::count_hot_restart, serve::data_dir_lock::DataDirLock, telemetry::Telemetry};
+use crate::{
+    serve::data_dir_lock::DataDirLock,
+    telemetry::{Telemetry, metrics_catalog::count_hot_restart},
+};
 
 /// How long the new process may take to read its config and, for a gateway, to open its store and ports.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);

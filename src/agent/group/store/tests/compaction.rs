@@ -6,14 +6,16 @@ use openraft::{
 };
 use warren_core::{
     config::Resource,
-    signed_config::{SignedConfig, testing},
-    state::{GroupCommand, Proposal, RequestId},
+    group::{
+        signed_config::{SignedConfig, testing},
+        state::{GroupCommand, Proposal, RequestId},
+    },
 };
 
 use super::{GROUP, ME, log_id_at};
 use crate::{
     options::Tuning,
-    raft_types::LogEntry,
+    raft::types::LogEntry,
     store::{DATABASE_FILE, open},
 };
 

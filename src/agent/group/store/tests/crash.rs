@@ -10,7 +10,7 @@ use openraft::{
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redb::StorageBackend;
-use warren_core::state::GroupState;
+use warren_core::group::state::GroupState;
 
 use super::{GROUP, ME, entry, log_id_at};
 use crate::store::{

@@ -7,7 +7,7 @@ use openraft::{
     SnapshotMeta, Vote,
     storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
 };
-use warren_core::state::GroupState;
+use warren_core::group::state::GroupState;
 
 use super::{GROUP, ME, entry, log_id_at};
 use crate::store::{
@@ -25,7 +25,7 @@ async fn store_with_short_log(dir: &tempfile::TempDir) -> RaftStore {
     store
 }
 
-fn snapshot() -> (SnapshotMeta<u64, crate::raft_types::RaftNode>, Vec<u8>) {
+fn snapshot() -> (SnapshotMeta<u64, crate::raft::types::RaftNode>, Vec<u8>) {
     let meta = SnapshotMeta { last_log_id: Some(log_id_at(SNAPSHOT_INDEX)), ..Default::default() };
     (meta, serde_json::to_vec(&GroupState::default()).unwrap())
 }

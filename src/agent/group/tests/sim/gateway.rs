@@ -14,13 +14,15 @@ use warren_control::{
 };
 use warren_core::{
     config::Resource,
-    epoch_grant::GrantReason,
-    group_view::GroupView,
+    group::{
+        epoch_grant::GrantReason,
+        membership::MemberInfo,
+        signed_config::{ConfigUpdate, Setting, SignedConfig},
+        state::Revision,
+        timing::{Timing, millis},
+        view::GroupView,
+    },
     id::{AgentId, GroupId},
-    membership::MemberInfo,
-    signed_config::{ConfigUpdate, Setting, SignedConfig},
-    state::Revision,
-    timing::{Timing, millis},
 };
 use warren_identity::TokenKey;
 

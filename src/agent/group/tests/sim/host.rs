@@ -9,9 +9,11 @@ use tonic::{Request, Status, service::interceptor::InterceptedService, transport
 use turmoil::Sim;
 use warren_control::{EditError, InstallResult};
 use warren_core::{
-    group_view::GroupView,
+    group::{
+        state::{AppliedProposal, GroupCommand, RequestId},
+        view::GroupView,
+    },
     id::AgentId,
-    state::{AppliedProposal, GroupCommand, RequestId},
 };
 
 use super::{

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use warren_core::{
-    group_view::GroupView,
+    group::{
+        state::{GroupState, Revision},
+        view::GroupView,
+    },
     id::{AgentId, Name},
-    state::{GroupState, Revision},
 };
 
 /// Records every edit and every state that a member publishes.

@@ -7,9 +7,9 @@ use std::{
 };
 
 use warren_core::{
-    config_reader::ConfigError,
-    host_usage::{HostUsage, UsageMetric},
-    state::HealthState,
+    group::state::HealthState,
+    settings::config_reader::ConfigError,
+    status::host_usage::{HostUsage, UsageMetric},
 };
 use warren_group::RaftProfile;
 

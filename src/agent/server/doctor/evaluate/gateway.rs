@@ -19,8 +19,8 @@ use super::format_duration;
 use crate::{
     config::GatewayUrl,
     doctor::check_result::{CheckKind, CheckResult},
-    enrollment_client::error_chain,
-    gateway_tls,
+    identity::enrollment_client::error_chain,
+    uplink::gateway_tls,
 };
 
 /// Clock skew above this triggers a warning, because log timestamps on the two hosts no longer line up.

@@ -11,8 +11,7 @@ use crate::{
         check_result::{CheckKind, CheckResult},
         unix_seconds,
     },
-    enroll::EnrollError,
-    enrollment_client::error_chain,
+    identity::{enroll::EnrollError, enrollment_client::error_chain},
 };
 
 /// The enrollment state found in the data directory.

@@ -11,7 +11,7 @@ use warren_net::{
 use warren_tunnel::dial::GatewayResponse;
 
 use super::{gateway::proxy_failure_hint, identity::certificate_check, *};
-use crate::{config::GatewayUrl, doctor::CheckStatus, enroll::EnrollError};
+use crate::{config::GatewayUrl, doctor::CheckStatus, identity::enroll::EnrollError};
 
 fn unix_time(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)

@@ -4,7 +4,7 @@
 use std::{fs, os::unix::fs::symlink};
 
 use serde_json::json;
-use warren_core::state::FeatureLevel;
+use warren_core::group::state::FeatureLevel;
 use warren_protocols::s3::{BUCKET_HEADER, PATH_PREFIX};
 
 use super::*;

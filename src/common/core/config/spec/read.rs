@@ -6,7 +6,7 @@ use super::{
     AgentsSpec, AuthSpec, BearerSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
     OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsSpec,
 };
-use crate::{config::LoginProtocol, config_reader::SectionReader};
+use crate::{config::LoginProtocol, settings::config_reader::SectionReader};
 
 /// Reads a resource's settings from `fields`. The caller must then call `finish` to report unknown keys.
 pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSpec {

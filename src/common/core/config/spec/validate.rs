@@ -19,9 +19,9 @@ use crate::{
         login::{AccountName, parse_sha256_hex},
         source_acl::parse_network,
     },
-    config_reader::parse_duration,
-    destination::Target,
     id::Name,
+    net::destination::Target,
+    settings::config_reader::parse_duration,
 };
 
 /// One invalid field.

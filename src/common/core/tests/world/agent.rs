@@ -6,11 +6,13 @@ use std::{
 };
 
 use warren_core::{
-    backoff::Backoff,
-    host_usage::HostUsage,
+    group::state::{GroupState, HealthChange, HealthState, Revision},
     id::{AgentId, Name},
-    state::{GroupState, HealthChange, HealthState, Revision},
-    target_health::{CheckResult, HealthTracker},
+    limits::backoff::Backoff,
+    status::{
+        host_usage::HostUsage,
+        target_health::{CheckResult, HealthTracker},
+    },
     uplink::Uplink,
 };
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use warren_core::{
     balance::{OpenOutcome, PathOutcome, caller_key},
+    group::state::Revision,
     id::Name,
-    state::Revision,
 };
 
 use super::{

@@ -1,6 +1,9 @@
 //! Injects and clears faults, and makes operator edits while they are active.
 
-use warren_core::{signed_config::Setting, state::MemberAdminState, uplink::Uplink};
+use warren_core::{
+    group::{signed_config::Setting, state::MemberAdminState},
+    uplink::Uplink,
+};
 
 use super::{
     agent::SLOTS,

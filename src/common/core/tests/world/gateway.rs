@@ -4,9 +4,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use warren_core::{
     balance::{Balancer, Candidate, RetryBudget, RoutingPlan, RoutingRequest, TunnelAvailability},
+    group::{
+        signed_config::SettingKey,
+        state::{GroupState, HealthState, Revision},
+    },
     id::{AgentId, Name},
-    signed_config::SettingKey,
-    state::{GroupState, HealthState, Revision},
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::{
+use warren_core::group::{
     signed_config::{Setting, testing},
     state::{GroupCommand, HealthChange, HealthState, ProposalResult},
 };
@@ -210,8 +210,8 @@ impl Simulation {
         let reached = !self.active_faults.is_active(FaultScope::Target(number))
             && !self.active_faults.is_active(FaultScope::Path(agent, number));
         let result = match reached {
-            true => warren_core::target_health::CheckResult::Pass,
-            false => warren_core::target_health::CheckResult::Fail,
+            true => warren_core::status::target_health::CheckResult::Pass,
+            false => warren_core::status::target_health::CheckResult::Fail,
         };
         let before = self.agents[agent].resource_status(resource);
         let random = self.rng.next_u64();
@@ -244,7 +244,7 @@ impl Simulation {
         }
         let wait = match self.propose(agent, GroupCommand::Health { changes }) {
             Some(_) => {
-                self.agents[agent].report_backoff = warren_core::backoff::Backoff::STANDARD;
+                self.agents[agent].report_backoff = warren_core::limits::backoff::Backoff::STANDARD;
                 1_000
             }
             None => {

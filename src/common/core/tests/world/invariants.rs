@@ -6,8 +6,8 @@ use std::{
 };
 
 use warren_core::{
+    group::state::{GroupState, MemberAdminState},
     id::AgentId,
-    state::{GroupState, MemberAdminState},
 };
 
 pub(crate) mod admin_state;

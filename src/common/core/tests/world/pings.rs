@@ -1,6 +1,6 @@
 //! Both sides of each tunnel ping each other, and detect dead tunnels.
 
-use warren_core::{host_usage::UsageMetric, uplink::DisconnectReason};
+use warren_core::{status::host_usage::UsageMetric, uplink::DisconnectReason};
 
 use super::{
     event::SimEvent,

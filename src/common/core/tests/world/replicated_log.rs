@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use warren_core::state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId};
+use warren_core::group::state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId};
 
 use super::queue::Ms;
 

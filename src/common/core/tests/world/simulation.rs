@@ -11,9 +11,11 @@ use std::{
 
 use warren_core::{
     config::Resource,
+    group::{
+        signed_config::{Setting, testing},
+        state::GroupCommand,
+    },
     id::{AgentId, Name},
-    signed_config::{Setting, testing},
-    state::GroupCommand,
     uplink::Uplink,
 };
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use warren_core::{
-    host_usage::HostUsage,
+    group::state::{GroupState, Revision},
     id::Name,
-    state::{GroupState, Revision},
+    status::host_usage::HostUsage,
 };
 
 /// A connection between two processes. Each new process and each new dial has another tunnel.

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, str::FromStr};
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use super::{PasswordSource, Proxy, ProxyProtocol, socks};
 

@@ -11,7 +11,7 @@ use warren_api::{
     enum_names::ApiEnum,
     v1::{DrillAgentRequest, DrillAgentResponse, UnreachableGateway},
 };
-use warren_core::state::HealthState;
+use warren_core::group::state::HealthState;
 use warren_proxy::registry::DrillMode;
 use warren_store::{AgentRecord, GroupRecord};
 

@@ -7,9 +7,9 @@ use serde_json::Value;
 use warren_api::v1::ExternalValue;
 use warren_core::{
     config::{GroupDocument, ListenAddress},
-    config_reader::{ProblemCollector, SectionReader},
     id::{Name, NameError},
     metadata::{Metadata, MetadataUpdate},
+    settings::config_reader::{ProblemCollector, SectionReader},
     status::MAX_EXPECTED_AGENTS,
 };
 use warren_identity::{bearer_secret, service_account_token::parse_cluster_keys};
@@ -19,8 +19,8 @@ use warren_protocols::postgres::SCRAM_USER_PREFIX;
 use super::external_values::source_of;
 use super::patch::ConfigTree;
 use crate::{
+    enroll::service_account_rule::{RemoteCluster, ServiceAccountRule},
     grpc::callers::MAX_GRANTS,
-    service_account_rule::{RemoteCluster, ServiceAccountRule},
 };
 
 const DEFAULT_AUDIENCE: &str = "warren";

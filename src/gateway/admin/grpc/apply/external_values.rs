@@ -5,7 +5,7 @@ use std::{env, fs::File, io, path::Path};
 
 use serde_json::Value;
 use warren_api::v1::ExternalValue;
-use warren_core::config_reader::parse_yaml;
+use warren_core::settings::config_reader::parse_yaml;
 use warren_net::text_file;
 
 /// Maximum size of a token or key file, in bytes.

@@ -8,9 +8,9 @@ use std::{
 use serde_json::{Map, Value};
 use warren_core::{
     config::{GroupDocument, ListenAddress},
-    config_reader::{ProblemCollector, SectionReader},
+    group::signed_config::{Setting, SignedConfig},
     id::Name,
-    signed_config::{Setting, SignedConfig},
+    settings::config_reader::{ProblemCollector, SectionReader},
 };
 
 const RESOURCES: &str = "resources";
@@ -85,7 +85,7 @@ pub(super) fn read_tree(tree: ConfigTree) -> GroupDocument {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::{config_reader::parse_yaml, signed_config::testing};
+    use warren_core::{group::signed_config::testing, settings::config_reader::parse_yaml};
 
     use super::*;
 

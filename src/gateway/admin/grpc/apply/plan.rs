@@ -8,9 +8,9 @@ use std::{
 use warren_api::v1::{AppliedChange, ChangeAction, ObjectKind};
 use warren_core::{
     config::{GroupConfig, MAX_RESOURCES, Resource},
-    config_reader::{ProblemCollector, format_duration},
     id::{CallerId, CustomerId, GroupId, Name},
     metadata::{Metadata, MetadataUpdate},
+    settings::config_reader::{ProblemCollector, format_duration},
 };
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
@@ -28,9 +28,9 @@ use crate::{
         resource_metadata::ResourceMetadata,
         revoke_issued_credentials::describe_expiry,
     },
+    auth::method_table,
+    enroll::service_account_rule::ServiceAccountRule,
     grpc::{callers::cap_expiry, groups::diff_settings},
-    method_table,
-    service_account_rule::ServiceAccountRule,
     validate::NAME_IS_ID,
 };
 

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use warren_api::v1::{RecoverGroupRequest, RecoverGroupResponse, RecoveryCandidate};
 use warren_control::{Evidence, GroupController, RecoveryRefused};
-use warren_core::{epoch_grant::GrantReason, id::AgentId};
+use warren_core::{group::epoch_grant::GrantReason, id::AgentId};
 use warren_store::AgentRecord;
 
 use crate::{api::ScopedApi, error::Problem};

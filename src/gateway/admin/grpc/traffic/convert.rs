@@ -7,7 +7,7 @@ use warren_api::{
     v1::{self, MarkerKind, TrafficRange, TrafficRates},
 };
 use warren_core::id::{AgentId, Name};
-use warren_proxy::traffic::{
+use warren_proxy::sessions::traffic::{
     CurrentCounts, EdgeCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure, Timeline,
     TrafficCounts, TrafficSeries,
 };

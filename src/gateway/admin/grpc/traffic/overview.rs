@@ -10,7 +10,7 @@ use warren_api::{
     v1::{GetOverviewRequest, GroupActivity, GroupState, Overview},
 };
 use warren_core::metadata::MetadataFilter;
-use warren_proxy::traffic::{CurrentCounts, GroupHistory, HistoryRange};
+use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange};
 use warren_store::AgentRecord;
 
 use super::{

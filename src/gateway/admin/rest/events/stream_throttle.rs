@@ -13,7 +13,7 @@ use tokio::{
 use tonic::Code;
 use warren_core::{
     id::{Tenant, UserId},
-    weak_map::WeakMap,
+    limits::weak_map::WeakMap,
 };
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 use warren_store::Scope;

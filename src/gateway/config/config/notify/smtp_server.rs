@@ -51,7 +51,7 @@ impl FromStr for SmtpServer {
         if host.is_empty() || has_password {
             return Err(ReceiverConfigError::Server);
         }
-        let port = warren_core::destination::url_port(authority.as_str(), default_port);
+        let port = warren_core::net::destination::url_port(authority.as_str(), default_port);
         Ok(Self { host, port: port.ok_or(ReceiverConfigError::Server)?, user, tls })
     }
 }

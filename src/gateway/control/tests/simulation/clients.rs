@@ -6,7 +6,7 @@ use rand::{Rng, seq::IteratorRandom};
 use warren_control::{Edit, EditError, EditMode, EditOutcome, EditStep};
 use warren_core::{
     config::{ListenAddress, Resource},
-    signed_config::{Setting, SignedConfig},
+    group::signed_config::{Setting, SignedConfig},
 };
 
 use crate::{gateway::GatewayRef, oracle::Outcome, world::World};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use rand::{Rng, seq::IndexedRandom};
 use warren_control::{AgentReport, ReportedMembers};
 use warren_core::{
-    group_view::MembershipRole, id::AgentId, membership::MemberInfo, signed_config::ConfigVersion,
+    group::{membership::MemberInfo, signed_config::ConfigVersion, view::MembershipRole},
+    id::AgentId,
 };
 
 use crate::{

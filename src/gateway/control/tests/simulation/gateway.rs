@@ -7,9 +7,9 @@ use warren_control::{
     AgentContact, AgentReport, Contacts, GroupController, InstallResult, Now, Surroundings, Task,
 };
 use warren_core::{
+    balance::routing_inputs::RoutingInputs,
+    group::signed_config::{ConfigUpdate, SignedConfig, testing::TestKey},
     id::AgentId,
-    routing_inputs::RoutingInputs,
-    signed_config::{ConfigUpdate, SignedConfig, testing::TestKey},
     status::ConditionKind,
 };
 

@@ -4,10 +4,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use warren_control::ConfigWrite;
 use warren_core::{
-    epoch_grant::{EpochGrant, GrantReason},
-    routing_inputs::RoutingInputs,
-    signed_config::{ConfigVersion, Setting, SignedConfig},
-    state::Revision,
+    balance::routing_inputs::RoutingInputs,
+    group::{
+        epoch_grant::{EpochGrant, GrantReason},
+        signed_config::{ConfigVersion, Setting, SignedConfig},
+        state::Revision,
+    },
 };
 
 use crate::gateway::Gateway;

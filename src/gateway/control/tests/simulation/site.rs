@@ -6,13 +6,15 @@ use std::{collections::BTreeSet, sync::Arc};
 use rand::Rng;
 use warren_control::{AgentReport, InstallResult, ReportedMembers};
 use warren_core::{
-    epoch_grant::{GrantReason, RaftReport, SignedGrant},
-    group_view::MembershipRole,
+    group::{
+        epoch_grant::{GrantReason, RaftReport, SignedGrant},
+        membership::{MemberInfo, Members, VoterStatement, voters_of},
+        signed::Signed,
+        signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
+        state::{AppliedProposal, GroupCommand, GroupState, Proposal, RequestId},
+        view::MembershipRole,
+    },
     id::AgentId,
-    membership::{MemberInfo, Members, VoterStatement, voters_of},
-    signed::Signed,
-    signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
-    state::{AppliedProposal, GroupCommand, GroupState, Proposal, RequestId},
 };
 
 use crate::{

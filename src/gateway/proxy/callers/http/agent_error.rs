@@ -11,7 +11,7 @@ use warren_protocols::{
 };
 
 use super::s3::describe_in_s3_headers;
-use crate::error_response::describe_in_head;
+use crate::client::error_response::describe_in_head;
 
 /// Where the message is in a command's error, a JSON-RPC error and an MCP tool result.
 const JSON_MESSAGES: [&str; 3] = ["/error", "/error/message", "/result/content/0/text"];

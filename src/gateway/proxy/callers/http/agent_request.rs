@@ -41,8 +41,8 @@ use super::{
 };
 use crate::{
     access::{Access, Denial},
+    client::error_response::failure_response,
     dispatch::{OpenFailure, PendingStream, RequestSession, SessionPurpose},
-    error_response::failure_response,
     registry::ChosenAgent,
     sessions::SessionOutcome,
 };

@@ -14,14 +14,14 @@ use axum::{
     http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header},
 };
 use warren_core::config::ResourceType;
-use warren_core::preauth_admission::client_source_address;
+use warren_core::limits::preauth_admission::client_source_address;
 use warren_identity::BrowserSession;
 use warren_net::sampled;
 use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin};
 use warren_store::clock::now_s;
 
 use super::{HttpConnection, RequestPolicy};
-use crate::{error_response::rejection_response, metrics::count_rejected_request};
+use crate::{client::error_response::rejection_response, metrics::count_rejected_request};
 
 /// Name of the session cookie. Browsers let no other host set a cookie whose name starts with `__Host-`.
 const SESSION_COOKIE: &str = "__Host-warren-session";

@@ -15,7 +15,7 @@ use warren_protocols::{
 };
 
 use super::{CallerError, HttpConnection, draining_body::DrainingBody};
-use crate::error_response::describe_in_head;
+use crate::client::error_response::describe_in_head;
 
 /// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a second.
 const RETRY_AFTER_S: u32 = 5;
@@ -111,7 +111,7 @@ pub(super) fn describe_in_s3_headers(headers: &mut HeaderMap, message: &str, req
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error_response::rejection_response;
+    use crate::client::error_response::rejection_response;
 
     #[tokio::test]
     async fn gateway_errors_become_s3_errors_and_agent_responses_are_unchanged() {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use warren_core::{
     config::{LoginProtocol, Protocol, resource_in_user},
-    preauth_admission::client_source_address,
+    limits::preauth_admission::client_source_address,
 };
 use warren_net::tls::TlsStream;
 use warren_protocols::{

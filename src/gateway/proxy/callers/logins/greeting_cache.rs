@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::{io::AsyncReadExt, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 use tracing::debug;
-use warren_core::state::Revision;
+use warren_core::group::state::Revision;
 
 use crate::{
     access::AccessRequest,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use thiserror::Error;
-use warren_core::{config::ResourceType, config_reader::format_duration, id::CallerId};
+use warren_core::{config::ResourceType, id::CallerId, settings::config_reader::format_duration};
 use warren_gateway_config::config::PortRange;
 use warren_net::sampled;
 use warren_store::{

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tracing::warn;
-use warren_core::config_reader::format_duration;
+use warren_core::settings::config_reader::format_duration;
 use warren_store::{PortActivity, StoreError};
 
 use super::report_store_error;

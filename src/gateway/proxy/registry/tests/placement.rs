@@ -3,8 +3,10 @@
 use proptest::prelude::*;
 use warren_core::{
     config::{Policy, Resource},
-    signed_config::{MemberSettings, testing},
-    state::{HealthRecord, MemberAdminState},
+    group::{
+        signed_config::{MemberSettings, testing},
+        state::{HealthRecord, MemberAdminState},
+    },
 };
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests of when an operator's drain retires sessions.
 
-use warren_core::{signed_config::MemberSettings, state::MemberAdminState};
+use warren_core::group::{signed_config::MemberSettings, state::MemberAdminState};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Extracts servers from `host` and `port` keys, and from JDBC and other URLs.
 
 use percent_encoding::percent_decode_str;
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use crate::commands::import::{
     credentials::{ends_within_password, is_secret_key},

@@ -1,7 +1,7 @@
 //! Profiles that become TCP resources. Warren does not log in to these servers, so their clients must.
 
 use serde_json::json;
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use super::{
     Translator,

@@ -1,7 +1,7 @@
 //! Profiles whose credentials stay at the site: databases, LDAP directories and NTLM applications.
 
 use serde_json::{Value, json};
-use warren_core::destination::Target;
+use warren_core::net::destination::Target;
 
 use super::{
     Translator,

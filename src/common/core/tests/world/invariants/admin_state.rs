@@ -1,7 +1,7 @@
 //! A drained or disabled member gets no new session from a gateway that has seen the change, even if the
 //! members that reported it are gone and the others missed it.
 
-use warren_core::{balance::RoutingPlan, state::MemberAdminState};
+use warren_core::{balance::RoutingPlan, group::state::MemberAdminState};
 
 use crate::simulation::Simulation;
 
@@ -22,7 +22,7 @@ pub(crate) fn check_drained_member_not_chosen(
 
 #[cfg(test)]
 mod tests {
-    use warren_core::{
+    use warren_core::group::{
         signed_config::{MemberSettings, Setting},
         state::MemberAdminState,
     };

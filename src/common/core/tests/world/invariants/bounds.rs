@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_core::state::MemberAdminState;
+use warren_core::group::state::MemberAdminState;
 
 use super::RunLog;
 use crate::{agent::SLOTS, simulation::Simulation};

@@ -2,7 +2,7 @@
 
 use warren_core::{
     balance::{RoutingPlan, SelectionRule, TunnelAvailability},
-    state::{HealthState, MemberAdminState},
+    group::state::{HealthState, MemberAdminState},
 };
 
 use crate::simulation::Simulation;

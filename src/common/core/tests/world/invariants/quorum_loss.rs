@@ -25,7 +25,7 @@ pub(crate) fn check_no_member_was_available(world: &Simulation, session: u64) ->
         state
             .members
             .get(id)
-            .is_some_and(|m| m.settings.admin_state == warren_core::state::MemberAdminState::Enabled)
+            .is_some_and(|m| m.settings.admin_state == warren_core::group::state::MemberAdminState::Enabled)
     };
     for (agent, id) in world.ids.iter().enumerate() {
         let drains = gateway.tunnels.iter().any(|(tunnel, own)| tunnel.agent == agent && own.drains);
@@ -57,7 +57,7 @@ fn check_no_agent_could_connect(world: &Simulation, gateway: usize) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::{GroupCommand, HealthChange, HealthState};
+    use warren_core::group::state::{GroupCommand, HealthChange, HealthState};
 
     use crate::{
         faults::Fault, net::Node, session::SessionOutcome, setup::RunConfig, simulation::Simulation,

@@ -2,7 +2,7 @@
 
 use warren_core::{
     balance::TunnelAvailability,
-    state::{HealthState, MemberAdminState},
+    group::state::{HealthState, MemberAdminState},
 };
 
 use super::format_sorted;

@@ -1,7 +1,7 @@
 //! Members that have applied the same entries have the same state. A repeated request is applied once. A
 //! revision never falls.
 
-use warren_core::state::{GroupState, ProposalResult};
+use warren_core::group::state::{GroupState, ProposalResult};
 
 pub(crate) fn check_replica_matches(replica: &GroupState, expected: &GroupState) -> Result<(), String> {
     match replica == expected {

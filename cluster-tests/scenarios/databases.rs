@@ -1,0 +1,10 @@
+//! PostgreSQL, MySQL, SQL Server and LDAP resources.
+
+mod idle_clients;
+pub(crate) mod ldap;
+pub(crate) mod mysql;
+pub(crate) mod postgres;
+mod postgres_sessions;
+mod scram;
+mod sqlserver;
+mod unauthenticated;

@@ -1,0 +1,9 @@
+//! Enrollment, and the life of agents' certificates.
+
+mod certificates;
+mod enrollment;
+mod ephemeral_agents;
+mod identities;
+mod quick_start;
+mod rotation;
+mod service_accounts;

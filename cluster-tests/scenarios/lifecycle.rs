@@ -1,0 +1,13 @@
+//! Installing, scaling, draining and upgrading.
+
+mod admin_state;
+mod demo;
+mod drain;
+mod drain_migration;
+pub(crate) mod hot_restart;
+pub(crate) mod install;
+mod pods;
+mod retirement;
+mod scale_down;
+mod scale_up;
+mod upgrade_baseline;

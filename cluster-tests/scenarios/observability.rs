@@ -1,0 +1,13 @@
+//! Status, errors, logs, metrics, traces, alerts and webhooks.
+
+mod conditions;
+mod doctor;
+mod error_messages;
+mod metrics_endpoints;
+mod notifications;
+mod remote_logs;
+mod routine_events;
+mod status_page;
+mod traces;
+mod traffic_history;
+mod webhooks;

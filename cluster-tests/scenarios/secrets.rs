@@ -1,0 +1,7 @@
+//! The site's secrets and their policies.
+
+mod account_limits;
+mod password_rotation;
+mod sealing;
+mod secret_policy;
+pub(crate) mod vault;

@@ -1,0 +1,292 @@
+//! Bootstraps a new group, joins an existing one through its members, and finds the way back into it.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use openraft::error::{InitializeError, RaftError};
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Code, Request};
+use warren_api::v1::{JoinRequest, join_response::Outcome};
+use warren_core::id::AgentId;
+
+use crate::{
+    error::JoinError,
+    local_member_state::{LocalMember, RaftStatus},
+    membership::{self, JoiningMember},
+    proposals::leader_message_types::LeaderError,
+    trust::rpc_epoch_fence::LogIdentity,
+};
+
+/// Timeout for bootstrapping, which writes only to the local disk.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long bootstrapping waits for the first election before it continues like any other join.
+const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for one join request.
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// Average delay between two rounds of join requests.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of join requests per round, including redirects.
+const MAX_REQUESTS_PER_ROUND: usize = 32;
+/// How long a member is cut off before it announces itself, and the delay between announcements. An election
+/// takes less.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for announcing this member to all peers.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Initializes the Raft log with this agent as the only voter.
+pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError> {
+    let started = Instant::now();
+    let deadline = started + BOOTSTRAP_TIMEOUT;
+    let nodes: std::collections::BTreeMap<_, _> = [(member.me().number(), member.raft_node())].into();
+    let initialized = timeout_at(deadline, member.raft.initialize(nodes)).await;
+    match initialized.map_err(|_| JoinError::Timeout { last: "the local disk is too slow".to_owned() })? {
+        Ok(()) => tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped"),
+        Err(RaftError::APIError(InitializeError::NotAllowed(_)))
+            if member.membership().nodes.contains_key(&member.me()) => {}
+        Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
+        Err(RaftError::Fatal(fatal)) => return Err(JoinError::Stopped(fatal.to_string())),
+    }
+    // Electing itself takes one disk write.
+    while !member.is_leader() && Instant::now() < started + FIRST_ELECTION_TIMEOUT {
+        sleep(FIRST_ELECTION_TIMEOUT / 50).await;
+    }
+    join(member, &[], deadline).await
+}
+
+/// Joins the group, or announces a returning member. Retries until `deadline`.
+pub(crate) async fn join(
+    member: &Arc<LocalMember>,
+    peers: &[(AgentId, String)],
+    deadline: Instant,
+) -> Result<(), JoinError> {
+    loop {
+        let last = match try_all_peers(member, peers, deadline).await {
+            JoinRoundOutcome::Joined => break,
+            JoinRoundOutcome::Retry(reason) => reason,
+            JoinRoundOutcome::Failed(error) => return Err(error),
+        };
+        let pause = RETRY_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
+        if Instant::now() + pause >= deadline {
+            return Err(JoinError::Timeout { last });
+        }
+        if member.stop.run_until_cancelled(sleep(pause)).await.is_none() {
+            return Err(JoinError::Stopped("shutting down".to_owned()));
+        }
+    }
+    let me = member.me();
+    let log_id = member.log.identity().log_id;
+    let resync_term = member.log.resync_term();
+    let mut current = member.applied_state.clone();
+    let joined = current.wait_for(|current| {
+        current.has_caught_up(me, log_id, resync_term) && current.state.members.contains_key(&me)
+    });
+    match timeout_at(deadline, joined).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
+        Err(_) => Err(JoinError::Timeout {
+            last: "the join was accepted, but the Raft log was not replicated to this agent".to_owned(),
+        }),
+    }
+}
+
+/// Sends join requests whenever this member hears no leader, or the group has the wrong address or log ID for
+/// it, until the member stops. The local log cannot tell: a clone may have changed the address in entries
+/// that this member never received.
+pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
+    // A member that has just discarded its log has no leader to wait for.
+    let mut due = Instant::now() + if member.log.has_entries() { ANNOUNCE_INTERVAL } else { Duration::ZERO };
+    loop {
+        let fallback = member.context.fallback.lock().clone();
+        let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
+        let has_joined = member.log.has_entries() || fallback.is_some();
+        if !has_joined
+            || is_listed && member.has_live_leader()
+            || member.state().departed.contains(&member.me())
+        {
+            due = Instant::now() + ANNOUNCE_INTERVAL;
+        } else if Instant::now() >= due {
+            let mut peers = member.context.peer_hints.lock().clone();
+            let former = fallback.iter().flat_map(|state| &state.members);
+            peers.extend(former.map(|(agent, record)| (*agent, record.peer_address.clone())));
+            peers.sort();
+            peers.dedup();
+            // Unreachable peers must not use up every round.
+            peers.shuffle(&mut rand::rng());
+            match try_all_peers(&member, &peers, Instant::now() + ANNOUNCE_TIMEOUT).await {
+                JoinRoundOutcome::Joined => tracing::debug!("announced this agent to its group"),
+                JoinRoundOutcome::Retry(error) => tracing::debug!(error, "failed to announce this agent"),
+                JoinRoundOutcome::Failed(error) => tracing::debug!(%error, "failed to announce this agent"),
+            }
+            due = Instant::now() + ANNOUNCE_INTERVAL;
+        }
+        if member.stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await.is_none() {
+            return;
+        }
+    }
+}
+
+enum JoinRoundOutcome {
+    Joined,
+    Retry(String),
+    Failed(JoinError),
+}
+
+/// Sends a join request to each known peer until one accepts it, following redirects to the leader.
+async fn try_all_peers(
+    member: &Arc<LocalMember>,
+    peers: &[(AgentId, String)],
+    deadline: Instant,
+) -> JoinRoundOutcome {
+    match member.status() {
+        // A leader admits itself.
+        RaftStatus::Leader => return add_self_as_leader(member, deadline).await,
+        RaftStatus::Stopped(cause) => return JoinRoundOutcome::Failed(JoinError::Stopped(cause)),
+        RaftStatus::Uninitialized
+        | RaftStatus::LeaderWithoutQuorum
+        | RaftStatus::Follower(_)
+        | RaftStatus::Leaderless => {}
+    }
+    let mut queue = peers_to_contact(member, peers);
+    if queue.is_empty() {
+        return if member.log.has_entries() {
+            JoinRoundOutcome::Retry("no leader yet".to_owned())
+        } else {
+            JoinRoundOutcome::Failed(JoinError::NoPeers)
+        };
+    }
+    let mut last = "nothing".to_owned();
+    // A peer that rejects the request may be lying or stale. Its rejection counts only if no other peer
+    // accepts.
+    let mut rejection = None;
+    let mut requests = 0;
+    let mut redirected_by = None;
+    let mut unreachable_leader = false;
+    while let Some((peer, address)) = queue.pop_front() {
+        requests += 1;
+        if requests > MAX_REQUESTS_PER_ROUND || Instant::now() >= deadline {
+            break;
+        }
+        // A new agent may be able to reach a follower, but not the leader.
+        let forward = !member.log.has_entries() && unreachable_leader;
+        let reply = send_join_request(member, peer, &address, forward, deadline).await;
+        if let Some(follower) = redirected_by.take().filter(|_| matches!(reply, JoinReply::Unavailable(_))) {
+            queue.extend((!unreachable_leader).then_some(follower));
+            unreachable_leader = true;
+        }
+        match reply {
+            JoinReply::Joined => return JoinRoundOutcome::Joined,
+            JoinReply::Redirect { id, address: leader_address } => {
+                last = format!("{peer} redirected to leader {id}");
+                // Each response adds at most one peer, and the number of requests is limited, so the round
+                // ends.
+                if id != member.me() {
+                    queue.retain(|(other, _)| *other != id);
+                    queue.push_front((id, leader_address));
+                    redirected_by = Some((peer, address));
+                }
+            }
+            JoinReply::Unavailable(reason) => last = format!("{peer}: {reason}"),
+            JoinReply::Rejected(reason) => {
+                rejection.get_or_insert(JoinError::Rejected { peer, reason });
+            }
+        }
+    }
+    rejection.map_or(JoinRoundOutcome::Retry(last), JoinRoundOutcome::Failed)
+}
+
+async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> JoinRoundOutcome {
+    let version = member.options.version.clone();
+    let level = member.tuning.level;
+    let joining = JoiningMember { agent: member.me(), node: member.raft_node(), version, level };
+    match membership::add_member(member, &joining, deadline).await {
+        Ok(Ok(_)) => JoinRoundOutcome::Joined,
+        Ok(Err(rejection)) => {
+            JoinRoundOutcome::Failed(JoinError::Rejected { peer: member.me(), reason: rejection.to_string() })
+        }
+        Err(LeaderError::NotLeader { .. }) => JoinRoundOutcome::Retry("the leader changed".to_owned()),
+        Err(LeaderError::Unreachable(error) | LeaderError::Failed(error)) => {
+            JoinRoundOutcome::Retry(error.to_string())
+        }
+    }
+}
+
+/// Returns the peers to contact: the known leader, then `peers`, then the other members in the log.
+fn peers_to_contact(member: &LocalMember, peers: &[(AgentId, String)]) -> VecDeque<(AgentId, String)> {
+    let leader = match member.status() {
+        RaftStatus::Follower(leader) => Some(leader),
+        _ => None,
+    };
+    let mut all: VecDeque<(AgentId, String)> =
+        peers.iter().filter(|(peer, _)| *peer != member.me()).cloned().collect();
+    for (peer, node) in member.membership().nodes {
+        let candidate = (peer, node.address);
+        if peer == member.me() || all.contains(&candidate) {
+            continue;
+        }
+        if Some(peer) == leader { all.push_front(candidate) } else { all.push_back(candidate) }
+    }
+    all
+}
+
+/// One peer's response to a join request.
+enum JoinReply {
+    Joined,
+    Redirect { id: AgentId, address: String },
+    Unavailable(String),
+    Rejected(String),
+}
+
+async fn send_join_request(
+    member: &LocalMember,
+    peer: AgentId,
+    address: &str,
+    forward: bool,
+    deadline: Instant,
+) -> JoinReply {
+    if member.trust.is_revoked(peer) {
+        return JoinReply::Unavailable("peer has been revoked".to_owned());
+    }
+    // A member that was superseded must not join the old epoch again through a peer that is still in it.
+    let own = member.log.identity();
+    let epoch = if own.epoch == 0 { member.trust.confirmed_epoch().unwrap_or(0) } else { own.epoch };
+    let mut request = Request::new(JoinRequest {
+        envelope: member.pool.envelope(peer, LogIdentity { epoch, ..own }, 0),
+        process_id: member.context.process_id,
+        name: member.options.name.clone(),
+        peer_address: member.address(),
+        version: member.options.version.clone(),
+        feature_level: member.tuning.level.number(),
+        forward,
+        forwarded_for: None,
+        certificate: if forward { member.pool.dialer().certificate() } else { Default::default() },
+    });
+    request.set_timeout(JOIN_REQUEST_TIMEOUT);
+    let mut client = member.pool.unpooled_client(peer, address);
+    let response =
+        timeout_at(deadline.min(Instant::now() + JOIN_REQUEST_TIMEOUT), client.join(request)).await;
+    let response = match response {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) => {
+            member.trust.record_epoch_from_rejection(peer, &status, epoch);
+            return JoinReply::Rejected(status.message().to_owned());
+        }
+        Ok(Err(status)) => return JoinReply::Unavailable(status.message().to_owned()),
+        Err(_) => return JoinReply::Unavailable("request timed out".to_owned()),
+    };
+    // The certificate and the envelope have verified who listens at this address.
+    if member.membership().nodes.contains_key(&peer) {
+        member.pool.update_address(peer, address);
+    }
+    match response.outcome {
+        Some(Outcome::Joined(_)) => JoinReply::Joined,
+        Some(Outcome::NotLeader(hint)) => match hint.leader {
+            Some(leader) => match leader.id.parse() {
+                Ok(id) => JoinReply::Redirect { id, address: leader.address },
+                Err(_) => JoinReply::Unavailable(format!("invalid leader ID `{}`", leader.id)),
+            },
+            None => JoinReply::Unavailable("no known leader".to_owned()),
+        },
+        Some(Outcome::Refused(reason)) => JoinReply::Rejected(reason),
+        None => JoinReply::Unavailable("empty response".to_owned()),
+    }
+}

@@ -1,0 +1,213 @@
+//! Keeps one gRPC channel per peer, along with the peer's address and write latency.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tonic::transport::Channel;
+use warren_api::v1::{Envelope, peer_client::PeerClient};
+use warren_core::id::{AgentId, GroupId};
+
+use crate::{
+    options::PeerDialer, peer::channel::PeerChannel, store::disk_latency::DiskLatency,
+    trust::rpc_epoch_fence::LogIdentity,
+};
+
+/// Maximum size of a peer message, in bytes. Log entries are batched well below it, and snapshots are
+/// chunked.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
+/// A channel is replaced after this many consecutive failures, since it may hold a dead connection or a stale
+/// DNS result.
+const MAX_CONSECUTIVE_FAILURES: u8 = 2;
+
+/// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after two
+/// timeouts.
+const MAX_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// This member's connections to its peers.
+#[derive(Debug)]
+pub(crate) struct PeerPool {
+    group: GroupId,
+    me: AgentId,
+    dialer: Arc<dyn PeerDialer>,
+    peers: Mutex<BTreeMap<AgentId, PooledPeer>>,
+}
+
+#[derive(Debug, Default)]
+struct PooledPeer {
+    /// The peer's address in the Raft membership.
+    listed_address: Option<String>,
+    /// A newer address that the peer itself announced, used until the membership changes. Members can
+    /// therefore still elect a leader after all of their addresses change at once.
+    announced_address: Option<String>,
+    /// The announced address has failed, so the listed one is being tried. A clone may have announced it.
+    prefers_listed: bool,
+    channel: Option<Channel>,
+    failures: u8,
+    /// How long the peer takes to acknowledge entries.
+    latency: DiskLatency,
+    /// The time spent waiting for the last `AppendEntries` RPC if it got no response, or zero if it got one.
+    timed_out_after: Duration,
+}
+
+impl PeerPool {
+    pub(crate) fn new(group: GroupId, me: AgentId, dialer: Arc<dyn PeerDialer>) -> Self {
+        Self { group, me, dialer, peers: Mutex::default() }
+    }
+
+    /// Builds the header that identifies an RPC's sender and recipient. `own` identifies this member's Raft
+    /// log, and `to_log` is the ID that the recipient's log is expected to have.
+    pub(crate) fn envelope(&self, to: AgentId, own: LogIdentity, to_log: u64) -> Option<Envelope> {
+        Some(Envelope {
+            group: self.group.to_string(),
+            from: self.me.to_string(),
+            to: to.to_string(),
+            epoch: own.epoch,
+            from_log_id: own.log_id,
+            to_log_id: to_log,
+        })
+    }
+
+    /// Returns a client for a peer that the Raft membership lists at `address`.
+    pub(crate) fn client(&self, peer: AgentId, address: &str) -> PeerClient<PeerChannel> {
+        let mut peers = self.peers.lock();
+        let pooled = peers.entry(peer).or_default();
+        if pooled.listed_address.as_deref() != Some(address) {
+            let moved = pooled.listed_address.replace(address.to_owned()).is_some();
+            if moved {
+                pooled.announced_address = None;
+            }
+            pooled.channel = None;
+        }
+        let address =
+            pooled.announced_address.as_deref().filter(|_| !pooled.prefers_listed).unwrap_or(address);
+        let channel = pooled.channel.get_or_insert_with(|| self.dialer.channel(peer, address));
+        client_with_limits(self.dialer.with_fallback(peer, address, channel.clone().into()))
+    }
+
+    /// Returns a client outside the pool, for an address that has not been verified.
+    pub(crate) fn unpooled_client(&self, peer: AgentId, address: &str) -> PeerClient<PeerChannel> {
+        client_with_limits(self.dialer.with_fallback(
+            peer,
+            address,
+            self.dialer.channel(peer, address).into(),
+        ))
+    }
+
+    /// Returns the time that the gateway's relay adds to timeouts for the slowest of `peers`.
+    pub(crate) fn relay_delay(&self, peers: impl IntoIterator<Item = AgentId>) -> Duration {
+        peers.into_iter().map(|peer| self.dialer.relay_delay(peer)).max().unwrap_or_default()
+    }
+
+    pub(crate) fn dialer(&self) -> &dyn PeerDialer {
+        &*self.dialer
+    }
+
+    /// Records a verified new address of a peer.
+    pub(crate) fn update_address(&self, peer: AgentId, address: &str) {
+        let mut peers = self.peers.lock();
+        let pooled = peers.entry(peer).or_default();
+        let announced = pooled.announced_address.as_deref().filter(|_| !pooled.prefers_listed);
+        if announced.or(pooled.listed_address.as_deref()) != Some(address) {
+            tracing::info!(%peer, address, "peer address changed");
+            pooled.announced_address = Some(address.to_owned());
+            pooled.prefers_listed = false;
+            pooled.failures = 0;
+            pooled.channel = None;
+        }
+    }
+
+    /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a limit, plus
+    /// the relay's delay.
+    pub(crate) fn append_timeout(&self, peer: AgentId) -> Duration {
+        let peers = self.peers.lock();
+        let Some(pooled) = peers.get(&peer) else { return Duration::ZERO };
+        (pooled.latency.estimate(Instant::now()).max(pooled.timed_out_after) * 2).min(MAX_APPEND_TIMEOUT)
+            + self.dialer.relay_delay(peer)
+    }
+
+    /// Records how long an append took, or how long this member waited for it without a response.
+    pub(crate) fn record_append(&self, peer: AgentId, elapsed: Duration, responded: bool) {
+        if let Some(pooled) = self.peers.lock().get_mut(&peer) {
+            pooled.timed_out_after = if responded { Duration::ZERO } else { elapsed };
+            if responded {
+                pooled.latency.record_write(elapsed, Instant::now());
+            }
+        }
+    }
+
+    /// Returns how long the peer takes to acknowledge entries, or zero if none were sent recently.
+    pub(crate) fn write_latency(&self, peer: AgentId) -> Duration {
+        self.peers.lock().get(&peer).map(|pooled| pooled.latency.estimate(Instant::now())).unwrap_or_default()
+    }
+
+    /// Records whether an RPC succeeded, and drops the channel after repeated failures.
+    pub(crate) fn record_rpc_result(&self, peer: AgentId, reached: bool) {
+        let mut peers = self.peers.lock();
+        let Some(pooled) = peers.get_mut(&peer) else { return };
+        pooled.failures = if reached { 0 } else { pooled.failures + 1 };
+        if pooled.failures >= MAX_CONSECUTIVE_FAILURES {
+            tracing::debug!(%peer, "reconnecting to peer");
+            pooled.failures = 0;
+            pooled.prefers_listed = !pooled.prefers_listed;
+            pooled.channel = None;
+        }
+    }
+}
+
+fn client_with_limits(channel: PeerChannel) -> PeerClient<PeerChannel> {
+    PeerClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tonic::transport::Endpoint;
+
+    use super::*;
+
+    #[derive(Debug, Default)]
+    struct CountingDialer {
+        dialed: Mutex<Vec<String>>,
+        count: AtomicUsize,
+    }
+
+    impl PeerDialer for Arc<CountingDialer> {
+        fn channel(&self, _: AgentId, address: &str) -> Channel {
+            self.dialed.lock().push(address.to_owned());
+            self.count.fetch_add(1, Ordering::Relaxed);
+            Endpoint::from_static("http://127.0.0.1:1").connect_lazy()
+        }
+    }
+
+    #[tokio::test]
+    async fn channel_is_reused_until_failures_or_address_change() {
+        let dialer = Arc::new(CountingDialer::default());
+        let pool = PeerPool::new(GroupId::from_random(1), AgentId::from_random(1), Arc::new(dialer.clone()));
+        let peer = AgentId::from_random(2);
+        for _ in 0..3 {
+            pool.client(peer, "a:1");
+        }
+        assert_eq!(dialer.count.load(Ordering::Relaxed), 1);
+        pool.record_rpc_result(peer, false);
+        pool.record_rpc_result(peer, true);
+        pool.record_rpc_result(peer, false);
+        pool.client(peer, "a:1");
+        assert_eq!(dialer.count.load(Ordering::Relaxed), 1, "only consecutive failures count");
+        pool.record_rpc_result(peer, false);
+        pool.client(peer, "a:1");
+        assert_eq!(dialer.count.load(Ordering::Relaxed), 2);
+        // An announced address takes precedence until the membership changes again.
+        pool.update_address(peer, "b:1");
+        pool.client(peer, "a:1");
+        pool.client(peer, "b:1");
+        pool.client(peer, "c:1");
+        assert_eq!(*dialer.dialed.lock(), ["a:1", "a:1", "b:1", "b:1", "c:1"]);
+    }
+}

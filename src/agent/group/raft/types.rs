@@ -1,0 +1,127 @@
+//! The type configuration for openraft. Log entries and RPC payloads are JSON, so that members with different
+//! versions can interoperate.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use warren_core::{
+    group::{
+        epoch_grant::RaftReport,
+        state::{Proposal, ProposalResult},
+    },
+    id::AgentId,
+};
+
+use crate::raft::runtime::RaftRuntime;
+
+openraft::declare_raft_types!(
+    /// Warren's types for log entries, results, nodes and snapshots.
+    pub(crate) Types:
+        D = Proposal,
+        R = ApplyResult,
+        NodeId = u64,
+        Node = RaftNode,
+        SnapshotData = Bytes,
+        AsyncRuntime = RaftRuntime,
+);
+
+pub(crate) type Raft = openraft::Raft<Types>;
+pub(crate) type LogEntry = openraft::Entry<Types>;
+pub(crate) type LogId = openraft::LogId<u64>;
+pub(crate) type Vote = openraft::Vote<u64>;
+pub(crate) type StoredMembership = openraft::StoredMembership<u64, RaftNode>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, RaftNode>;
+pub(crate) type RaftSnapshot = openraft::Snapshot<Types>;
+pub(crate) type RaftMetrics = openraft::RaftMetrics<u64, RaftNode>;
+pub(crate) type StorageError = openraft::StorageError<u64>;
+pub(crate) type Fatal = openraft::error::Fatal<u64>;
+
+/// A node in the Raft membership. It holds enough to reach the member before its record is applied.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RaftNode {
+    pub(crate) address: String,
+    pub(crate) name: String,
+    /// The random ID of the member's log, or 0 if unknown.
+    pub(crate) log_id: u64,
+}
+
+/// The result of applying an entry, or `None` for Raft's internal entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ApplyResult(pub(crate) Option<ProposalResult>);
+
+/// Converts a Raft node ID to an agent ID. Returns `None` for a number that no agent can have.
+pub(crate) fn agent_id(id: u64) -> Option<AgentId> {
+    AgentId::from_number(id)
+}
+
+/// Returns whether a log has progressed far enough for its member to take part in the group. That is the case
+/// if `membership` lists this very log, and the entry `last` is not from before `resync_term`.
+///
+/// While a member copies the leader's log, it passes through old memberships that list its previous log.
+pub(crate) fn is_admitted(
+    me: AgentId,
+    log_id: u64,
+    resync_term: u64,
+    last: Option<LogId>,
+    membership: &StoredMembership,
+) -> bool {
+    let node = membership.membership().get_node(&me.number());
+    node.is_some_and(|node| [0, log_id].contains(&node.log_id))
+        && last.is_some_and(|last| last.leader_id.term >= resync_term)
+}
+
+/// Describes a log for the gateway. A log that [is not admitted](is_admitted) has no voters.
+pub(crate) fn describe_log(
+    me: AgentId,
+    log_id: u64,
+    resync_term: u64,
+    last: Option<LogId>,
+    membership: &StoredMembership,
+) -> RaftReport {
+    let admitted = is_admitted(me, log_id, resync_term, last, membership);
+    let newest = membership.membership().get_joint_config().last().filter(|_| admitted);
+    RaftReport {
+        log_id,
+        last_log_term: last.map_or(0, |last| last.leader_id.term),
+        last_log_index: last.map_or(0, |last| last.index),
+        voters: newest.into_iter().flatten().copied().filter_map(agent_id).collect(),
+        ..RaftReport::default()
+    }
+}
+
+/// The voters and learners of a Raft membership, by agent ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RaftMembership {
+    /// Every voter and learner.
+    pub(crate) nodes: BTreeMap<AgentId, RaftNode>,
+    /// The voters. During joint consensus, those of both the old and the new configuration.
+    pub(crate) voters: BTreeSet<AgentId>,
+    /// The group is in joint consensus (Raft thesis, section 4.3).
+    pub(crate) joint: bool,
+}
+
+impl RaftMembership {
+    pub(crate) fn from_stored(membership: &Arc<StoredMembership>) -> Self {
+        let membership = membership.membership();
+        Self {
+            nodes: membership.nodes().filter_map(|(id, node)| Some((agent_id(*id)?, node.clone()))).collect(),
+            voters: membership.voter_ids().filter_map(agent_id).collect(),
+            joint: membership.get_joint_config().len() > 1,
+        }
+    }
+
+    /// Returns the voters, leaving out any that joint consensus is adding or removing.
+    pub(crate) fn stable_voters(membership: &StoredMembership) -> BTreeSet<AgentId> {
+        let configs = membership.membership().get_joint_config();
+        let in_all_configs = |id: &u64| configs.iter().all(|config| config.contains(id));
+        membership.voter_ids().filter(in_all_configs).filter_map(agent_id).collect()
+    }
+
+    pub(crate) fn majority(&self) -> usize {
+        self.voters.len() / 2 + 1
+    }
+}

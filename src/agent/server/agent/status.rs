@@ -1,0 +1,320 @@
+//! The data behind the agent's local status page. It is available without a gateway and without quorum.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::Serialize;
+use tokio::sync::watch;
+use warren_core::{
+    group::{
+        state::{HealthState, MemberAdminState, MemberRecord},
+        view::GroupView,
+    },
+    id::{AgentId, GroupId},
+    status::{Condition, ConditionScope, ConditionSet, MemberStatus, Severity},
+};
+
+use crate::{
+    config::{ReloadableConfig, StatusPageAccess},
+    sessions::{SessionHandler, SessionLists},
+    targets::probes::HealthResults,
+    uplink::{GatewayOutage, gateway_list::GatewayList},
+};
+
+/// Maximum number of resources, and of open sessions, on the page.
+const MAX_LISTED: usize = 500;
+const MAX_PEERS_PER_RESOURCE: usize = 20;
+
+/// The identity and peer address of a running agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AgentInfo {
+    pub id: AgentId,
+    pub group: GroupId,
+    /// `NAME` or `CUSTOMER/NAME`, for display and for metric labels.
+    pub group_name: String,
+    /// The `host:port` at which peers reach this agent.
+    pub peer_address: String,
+}
+
+/// Reads the current status of a running agent. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct StatusReader {
+    pub(crate) info: AgentInfo,
+    pub(crate) gateways: GatewayList,
+    pub(crate) view: watch::Receiver<Arc<GroupView>>,
+    pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
+    pub(crate) outage: watch::Receiver<Option<GatewayOutage>>,
+    pub(crate) health_results: watch::Receiver<HealthResults>,
+    pub(crate) sessions: SessionHandler,
+    pub(crate) conditions: watch::Receiver<ConditionSet>,
+}
+
+/// The group as this member sees it now. Field names follow the REST API.
+#[derive(Debug, Serialize)]
+pub struct LocalGroupStatus {
+    group: String,
+    agent_id: String,
+    /// The configured and the learned gateway URLs.
+    gateways: Vec<String>,
+    /// The URLs that have a tunnel.
+    gateway_urls: Vec<String>,
+    /// The current gateway outage, or `None` while at least one tunnel is verified.
+    gateway_outage: Option<GatewayOutage>,
+    /// Whether the group has quorum, which config changes require.
+    quorum: bool,
+    leader: Option<String>,
+    revision: u64,
+    /// Why this agent cannot serve or is degraded, as at `/readyz`.
+    conditions: Vec<LocalCondition>,
+    agents: Vec<LocalMemberStatus>,
+    /// The first [`MAX_LISTED`] resources, sorted by name.
+    resources: Vec<LocalResourceStatus>,
+    total_resources: usize,
+    #[serde(flatten)]
+    sessions: SessionLists,
+    total_active_sessions: usize,
+    /// The names of the group's sealed secrets.
+    secrets: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct LocalCondition {
+    code: &'static str,
+    severity: &'static str,
+    message: String,
+    advice: &'static str,
+}
+
+impl From<&Condition> for LocalCondition {
+    fn from(condition: &Condition) -> Self {
+        let kind = condition.kind;
+        Self {
+            code: kind.code(),
+            severity: kind.severity().into_str(),
+            message: condition.to_string(),
+            advice: kind.advice(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct LocalMemberStatus {
+    id: String,
+    name: String,
+    status: &'static str,
+    message: String,
+    role: &'static str,
+    weight: u16,
+    version: String,
+}
+
+/// A resource and its health as seen by each agent.
+#[derive(Debug, Serialize)]
+struct LocalResourceStatus {
+    name: String,
+    description: String,
+    target: String,
+    /// The resource's health on each agent, by agent ID. Includes this agent once it has probed the resource,
+    /// and up to [`MAX_PEERS_PER_RESOURCE`] peers, preferring those that report a problem.
+    agent_health: BTreeMap<String, LocalHealthStatus>,
+}
+
+#[derive(Debug, Serialize)]
+struct LocalHealthStatus {
+    /// `up`, `suspect` or `down`.
+    health: &'static str,
+    message: String,
+}
+
+/// The group's config document and its recent history.
+#[derive(Debug, Serialize)]
+pub struct LocalConfigStatus {
+    revision: u64,
+    document: String,
+    /// The recent config changes, newest first.
+    history: Vec<LocalHistoryEntry>,
+}
+
+#[derive(Debug, Serialize)]
+struct LocalHistoryEntry {
+    revision: u64,
+    author: String,
+    #[serde(serialize_with = "crate::time::serialize_rfc3339")]
+    create_time: u64,
+    diff: Vec<String>,
+}
+
+impl StatusReader {
+    /// Returns who may view the status page.
+    pub fn page_access(&self) -> StatusPageAccess {
+        self.config.borrow().status_page
+    }
+
+    /// Returns the status of the group, its resources and this agent's sessions.
+    pub fn group_status(&self) -> LocalGroupStatus {
+        let view = self.view.borrow().clone();
+        let state = &view.state;
+        let conditions = self.conditions.borrow().clone();
+        let name = |id| state.members.get(id).map(|member| member.name.clone());
+        let agents = state.members.iter().map(|(id, member)| {
+            let (status, message) = member_status(&view, &conditions, *id, member);
+            let role = view.roles.get(id).map_or("none", |role| role.into_str());
+            LocalMemberStatus {
+                id: id.to_string(),
+                name: member.name.clone(),
+                status: status.as_str(),
+                message,
+                role: if view.leader == Some(*id) { "leader" } else { role },
+                weight: member.settings.weight,
+                version: member.version.clone(),
+            }
+        });
+        LocalGroupStatus {
+            group: self.info.group_name.clone(),
+            agent_id: self.info.id.to_string(),
+            gateways: self.gateways.addresses().iter().map(|address| address.url.to_string()).collect(),
+            gateway_urls: self.gateways.urls_in_use().iter().map(ToString::to_string).collect(),
+            gateway_outage: self.outage.borrow().clone(),
+            quorum: view.quorum,
+            leader: view.leader.as_ref().and_then(name),
+            revision: state.revision,
+            conditions: conditions.without_symptoms().iter().map(LocalCondition::from).collect(),
+            agents: agents.collect(),
+            resources: self.resource_statuses(&view),
+            total_resources: state.config.resources.len(),
+            sessions: self.sessions.list_open_and_recent_sessions(MAX_LISTED),
+            total_active_sessions: *self.sessions.watch_open_count().borrow(),
+            secrets: state.secrets.keys().map(ToString::to_string).collect(),
+        }
+    }
+
+    /// Returns the group's config and its recent changes.
+    pub fn config_status(&self) -> LocalConfigStatus {
+        let state = self.view.borrow().state.clone();
+        let history = state.recent_changes.iter().rev().map(|entry| LocalHistoryEntry {
+            revision: entry.revision,
+            author: entry.author.clone(),
+            create_time: entry.at_ms,
+            diff: entry.diff.clone(),
+        });
+        LocalConfigStatus {
+            revision: state.revision,
+            document: state.config.to_yaml(),
+            history: history.collect(),
+        }
+    }
+
+    fn resource_statuses(&self, view: &GroupView) -> Vec<LocalResourceStatus> {
+        let health_results = self.health_results.borrow();
+        let resources = view.state.config.resources.iter().take(MAX_LISTED);
+        let statuses = resources.map(|(name, resource)| {
+            let own = health_results.health.get(name).map(|found| (&view.me, found.clone()));
+            let others =
+                view.state.members.keys().filter(|id| **id != view.me && view.state.selects(**id, name));
+            let reported = |id| view.state.resource_health.get(id)?.get(name);
+            let unhealthy = others.clone().filter_map(|id| {
+                reported(id).map(|reported| (id, (reported.status, reported.detail.clone())))
+            });
+            // Agents report only problems, and only with quorum. So silence means healthy only if there is
+            // quorum.
+            let healthy = others
+                .filter(|id| view.quorum && reported(id).is_none())
+                .map(|id| (id, (HealthState::Up, String::new())));
+            let by_agent = unhealthy.chain(healthy).take(MAX_PEERS_PER_RESOURCE).chain(own);
+            let by_agent = by_agent.map(|(id, (health, message))| {
+                (id.to_string(), LocalHealthStatus { health: health.into_str(), message })
+            });
+            LocalResourceStatus {
+                name: name.to_string(),
+                description: resource.description.clone(),
+                target: resource.kind.to_string(),
+                agent_health: by_agent.collect(),
+            }
+        });
+        statuses.collect()
+    }
+}
+
+/// Returns a member's status as this agent sees it, with an explanation. Ignores tunnels, because an agent
+/// does not know the state of its peers' tunnels.
+fn member_status(
+    view: &GroupView,
+    own: &ConditionSet,
+    id: AgentId,
+    member: &MemberRecord,
+) -> (MemberStatus, String) {
+    let with_message = |status, reason: &str| (status, reason.to_owned());
+    match member.settings.admin_state {
+        MemberAdminState::Disabled => return with_message(MemberStatus::Disabled, "disabled by an operator"),
+        MemberAdminState::Draining => return with_message(MemberStatus::Draining, "drained by an operator"),
+        MemberAdminState::Enabled => {}
+    }
+    if id == view.me {
+        let mut own = own.iter().filter(|condition| condition.kind.scope() == ConditionScope::Agent);
+        return match own.find(|condition| condition.kind.severity() > Severity::Info) {
+            None => with_message(MemberStatus::Active, "this agent"),
+            Some(condition) => (MemberStatus::Degraded, condition.to_string()),
+        };
+    }
+    if view.exited_peers.contains(&id) {
+        return with_message(MemberStatus::NoResponse, "process exited");
+    }
+    if !view.reachable_peers.contains(&id) {
+        return with_message(MemberStatus::NoResponse, "unreachable from this agent");
+    }
+    match member.health.status {
+        HealthState::Up => with_message(MemberStatus::Active, ""),
+        health => (MemberStatus::Degraded, format!("reported as {} by its peers", health.into_str())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::group::state::{GroupState, HealthRecord};
+
+    use super::*;
+
+    #[test]
+    fn times_are_serialized_as_rfc_3339() {
+        let change = LocalHistoryEntry {
+            revision: 1,
+            author: String::new(),
+            create_time: 1_700_000_000_250,
+            diff: Vec::new(),
+        };
+        assert_eq!(serde_json::to_value(change).unwrap()["create_time"], "2023-11-14T22:13:20.25Z");
+    }
+
+    #[test]
+    fn unreachable_member_is_not_shown_as_active() {
+        let id = AgentId::from_random;
+        let member = |admin_state, health| MemberRecord {
+            name: "a".into(),
+            peer_address: String::new(),
+            settings: warren_core::group::signed_config::MemberSettings { admin_state, ..Default::default() },
+            declared_at: 0,
+            health: HealthRecord { status: health, ..HealthRecord::default() },
+            version: String::new(),
+            attributes: Default::default(),
+        };
+        let view = GroupView {
+            reachable_peers: [id(2), id(4)].into(),
+            exited_peers: [id(4)].into(),
+            ..GroupView::new(id(1), Arc::new(GroupState::default()))
+        };
+        let status = |number, admin_state, health| {
+            member_status(&view, &ConditionSet::default(), id(number), &member(admin_state, health)).0
+        };
+        let on = MemberAdminState::Enabled;
+        let up = HealthState::Up;
+        assert_eq!(
+            status(1, on, HealthState::Down),
+            MemberStatus::Active,
+            "an agent ignores reports about itself"
+        );
+        assert_eq!(status(2, on, up), MemberStatus::Active);
+        assert_eq!(status(2, on, HealthState::Suspect), MemberStatus::Degraded);
+        assert_eq!(status(3, on, up), MemberStatus::NoResponse);
+        assert_eq!(status(4, on, up), MemberStatus::NoResponse);
+        assert_eq!(status(3, MemberAdminState::Disabled, up), MemberStatus::Disabled);
+    }
+}

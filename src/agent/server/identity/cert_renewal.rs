@@ -1,0 +1,488 @@
+//! Renews the agent's certificate halfway through its lifetime, without interrupting tunnels or sessions.
+//!
+//! If the certificate has expired or a gateway rejects it, the agent proves that it has the key instead. That
+//! covers a long outage, a missed CA rotation, and a gateway whose store was restored from a backup.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use jiff::Timestamp;
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
+use tokio_util::sync::CancellationToken;
+use warren_api::v1;
+use warren_core::{limits::backoff::Backoff, message_formatting, status::ConditionKind};
+use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE};
+use warren_net::conditions::ProcessConditions;
+
+use crate::{
+    config::RegistrationToken,
+    identity::{
+        AgentIdentity, IssuedCertificate, StoredIdentityError,
+        enroll::{self, EnrollError},
+        enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
+    },
+    metrics,
+};
+
+/// Maximum sleep before checking the wall clock again, since it can jump.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Reason code: this ephemeral agent was removed because it stayed offline.
+const SWEPT: &str = "swept";
+/// Minimum interval between renewals, however short the certificate's lifetime.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
+const CONFIRM_ATTEMPTS: u32 = 3;
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The task that keeps the agent's certificate valid.
+#[derive(Debug)]
+pub(crate) struct RenewalTask {
+    identity: Arc<AgentIdentity>,
+    client: FailoverClient,
+    /// Notified after each renewal.
+    renewed: mpsc::Sender<()>,
+    late: LateRenewal,
+    /// Canceled when the agent must stop and enroll again.
+    swept: CancellationToken,
+}
+
+/// What an agent needs to replace a certificate that gateways no longer accept. It keeps its key and its ID,
+/// and so its Raft log and its membership.
+#[derive(Debug)]
+pub(crate) struct LateRenewal {
+    /// A client that presents no certificate, which would fail the handshake.
+    pub(crate) client: FailoverClient,
+    /// The registration token, which replaces an admin's approval after the grace period. A token file is
+    /// read again on each attempt, because it may have been replaced.
+    pub(crate) token: Option<RegistrationToken>,
+    pub(crate) name: String,
+    /// Changes whenever a gateway rejects the certificate.
+    pub(crate) rejections: watch::Receiver<()>,
+    pub(crate) conditions: ProcessConditions,
+}
+
+impl RenewalTask {
+    /// Creates the task. `client` must present the identity's certificate.
+    pub(crate) fn new(
+        identity: Arc<AgentIdentity>,
+        client: FailoverClient,
+        renewed: mpsc::Sender<()>,
+        late: LateRenewal,
+    ) -> Self {
+        Self { identity, client, renewed, late, swept: CancellationToken::new() }
+    }
+
+    /// Returns the token that is canceled when the agent must stop and enroll again.
+    pub(crate) fn swept_token(&self) -> CancellationToken {
+        self.swept.clone()
+    }
+
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = self.swept.cancelled() => {}
+            () = Box::pin(self.renew_loop()) => {}
+        }
+    }
+
+    async fn renew_loop(&self) {
+        let mut rejections = self.late.rejections.clone();
+        // If new certificates are rejected too, renewing faster will not help.
+        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
+        while let Some(schedule) = self.compute_renewal_schedule() {
+            let mut is_rejected = false;
+            while let Some(wait) = schedule.time_until_due(SystemTime::now()).filter(|_| !is_rejected) {
+                is_rejected = sleep_unless_rejected(wait.min(CLOCK_CHECK_INTERVAL), &mut rejections).await;
+            }
+            if self.renew_with_retry(&schedule, is_rejected, &mut rejections).await {
+                self.late.conditions.clear(ConditionKind::CertificateExpired);
+                rejections.mark_unchanged();
+                self.confirm_renewal().await;
+                if is_rejected {
+                    sleep(pause.next_delay(rand::random())).await;
+                }
+            }
+            sleep(MIN_RENEWAL_INTERVAL).await;
+        }
+    }
+
+    fn compute_renewal_schedule(&self) -> Option<RenewalSchedule> {
+        match self.identity.validity() {
+            Ok(validity) => {
+                let expires = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
+                ::metrics::gauge!(metrics::CERTIFICATE_EXPIRY).set(expires.as_secs_f64());
+                Some(RenewalSchedule::new(validity, rand::random()))
+            }
+            Err(error) => {
+                tracing::error!(
+                    error = error_chain(&error),
+                    "failed to read the agent certificate, automatic renewal is disabled"
+                );
+                None
+            }
+        }
+    }
+
+    /// Retries until the certificate is renewed. Returns `false` instead if a gateway refuses a renewal that
+    /// is not due yet.
+    async fn renew_with_retry(
+        &self,
+        schedule: &RenewalSchedule,
+        mut is_rejected: bool,
+        rejections: &mut watch::Receiver<()>,
+    ) -> bool {
+        let mut backoff = schedule.retry_backoff();
+        let mut urgent_backoff = Backoff::SLOW;
+        if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
+            self.late.conditions.raise(ConditionKind::CertificateExpired, "renewing it");
+        }
+        loop {
+            let urgency = schedule.urgency(SystemTime::now());
+            let is_late = is_rejected || urgency == RenewalUrgency::Expired;
+            let result = if is_late { self.renew_late().await } else { self.renew().await };
+            let Err(error) = result else { return true };
+            let refusal = match &error {
+                RenewalError::Gateway(GatewayRequestError::Rejected { reason, .. }) => Some(reason.as_str()),
+                _ => None,
+            };
+            if refusal == Some(SWEPT) {
+                self.prepare_to_enroll_again();
+            }
+            let error = error_chain(&error);
+            let now = SystemTime::now();
+            let remaining = schedule.validity.remaining(now);
+            let wait = match is_late {
+                true => urgent_backoff.next_delay(rand::random()),
+                false => backoff.next_delay(rand::random()).min(remaining),
+            };
+            let wait = wait.max(MIN_RENEWAL_INTERVAL);
+            let retry_in = message_formatting::display_duration(wait);
+            let expires_in = message_formatting::display_duration(remaining);
+            match urgency {
+                RenewalUrgency::Expired => {
+                    self.late.conditions.raise(ConditionKind::CertificateExpired, &error);
+                    tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
+                }
+                _ if refusal.is_some() => {
+                    tracing::error!(error, %expires_in, "gateway refused to renew the certificate");
+                    if schedule.time_until_due(now).is_some() {
+                        return false;
+                    }
+                }
+                RenewalUrgency::Normal => {
+                    tracing::info!(error, %retry_in, "certificate renewal failed, retrying")
+                }
+                RenewalUrgency::ExpiringSoon => {
+                    tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
+                }
+            }
+            is_rejected |= sleep_unless_rejected(wait, rejections).await;
+        }
+    }
+
+    /// Gives up the identity of an ephemeral agent that a gateway has removed, if it has a token to enroll
+    /// with.
+    fn prepare_to_enroll_again(&self) {
+        if self.late.token.is_none() {
+            return tracing::error!("this ephemeral agent was removed; restart it with a registration token");
+        }
+        match self.identity.abandon() {
+            Ok(()) => {
+                tracing::warn!("this ephemeral agent was removed while it was offline, enrolling again");
+                self.swept.cancel();
+            }
+            Err(error) => {
+                tracing::error!(error = error_chain(&error), "failed to discard the agent's identity")
+            }
+        }
+    }
+
+    /// Tells a gateway that the new certificate is in use.
+    async fn confirm_renewal(&self) {
+        for _ in 0..CONFIRM_ATTEMPTS {
+            let pending = self
+                .client
+                .call_any_gateway(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+            match pending.await {
+                Ok(_) => return,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to notify a gateway that the renewed certificate is in use");
+                    if matches!(error, GatewayRequestError::Rejected { .. }) {
+                        return;
+                    }
+                }
+            }
+            sleep(CONFIRM_RETRY_DELAY).await;
+        }
+    }
+
+    async fn renew(&self) -> Result<(), RenewalError> {
+        self.request_renewal(&self.client, v1::RenewRequest::default()).await
+    }
+
+    /// Renews without presenting the certificate in the handshake. After the grace period, tries the token.
+    async fn renew_late(&self) -> Result<(), RenewalError> {
+        let certificate = self.identity.certificate.leaf().to_vec().into();
+        let name = self.late.name.clone();
+        let request = v1::RenewRequest { certificate, name, ..Default::default() };
+        let result = self.request_renewal(&self.late.client, request).await;
+        if let (Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })), Some(token)) =
+            (&result, &self.late.token)
+        {
+            match self.reenroll(token).await {
+                Ok(()) => return Ok(()),
+                Err(error) => {
+                    tracing::debug!(error = error_chain(&error), "failed to re-enroll with the token")
+                }
+            }
+        }
+        result
+    }
+
+    async fn request_renewal(
+        &self,
+        client: &FailoverClient,
+        request: v1::RenewRequest,
+    ) -> Result<(), RenewalError> {
+        let request = v1::RenewRequest { csr: self.identity.create_csr()?.into(), ..request };
+        let response = client.call_any_gateway(|mut client| {
+            let request = request.clone();
+            async move { client.renew(request).await }
+        });
+        let response = response.await?;
+        let issued = IssuedCertificate { certificate: response.certificate, bundle: response.bundle };
+        self.install_certificate(&issued)?;
+        let expires = i64::try_from(response.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
+        tracing::info!(expires = expires.map(tracing::field::display), "certificate renewed");
+        Ok(())
+    }
+
+    /// Enrolls again with the registration token. If the gateway has forgotten this agent and assigns another
+    /// ID, the certificate is rejected because it does not match the stored identity.
+    async fn reenroll(&self, token: &RegistrationToken) -> Result<(), RenewalError> {
+        let request = enroll::build_enroll_request(token, self.identity.create_csr()?, &self.late.name)?;
+        let response = enroll::send_enroll_request(&self.late.client, &request).await?;
+        let (ids, issued) = enroll::parse_enroll_response(response)?;
+        self.install_certificate(&issued)?;
+        tracing::warn!(agent = %ids.agent, "agent re-enrolled with the same ID after its certificate expired");
+        Ok(())
+    }
+
+    fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
+        self.identity.replace_certificate(issued)?;
+        // A full channel already holds a notification.
+        let _ = self.renewed.try_send(());
+        Ok(())
+    }
+}
+
+/// Sleeps for `wait`. Returns `true` as soon as a gateway rejects the certificate.
+async fn sleep_unless_rejected(wait: Duration, rejections: &mut watch::Receiver<()>) -> bool {
+    tokio::select! {
+        () = sleep(wait) => false,
+        Ok(()) = rejections.changed() => true,
+    }
+}
+
+/// The agent could not obtain a new certificate.
+#[derive(Debug, thiserror::Error)]
+enum RenewalError {
+    #[error(transparent)]
+    Gateway(#[from] GatewayRequestError),
+    #[error(transparent)]
+    Identity(#[from] StoredIdentityError),
+    #[error(transparent)]
+    Enroll(#[from] EnrollError),
+}
+
+/// The renewal schedule of one certificate.
+#[derive(Debug, Clone, Copy)]
+struct RenewalSchedule {
+    validity: Validity,
+    renew_at: SystemTime,
+    lifetime: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RenewalUrgency {
+    Normal,
+    /// At most a third of the lifetime remains.
+    ExpiringSoon,
+    Expired,
+}
+
+impl RenewalSchedule {
+    /// Schedules renewal at 40% to 50% of the lifetime, so that agents that enrolled together do not renew
+    /// together.
+    fn new(validity: Validity, random: u64) -> Self {
+        // Certificates are backdated to tolerate clock skew. That margin is not part of the lifetime.
+        let issued_at = (validity.not_before + CLOCK_SKEW_ALLOWANCE).min(validity.not_after);
+        let lifetime = validity.not_after.duration_since(issued_at).unwrap_or_default();
+        let jitter = (lifetime / 10).mul_f64(random as f64 / u64::MAX as f64);
+        Self { validity, renew_at: issued_at + lifetime / 2 - jitter, lifetime }
+    }
+
+    /// Returns the time until renewal, or `None` if it is due.
+    fn time_until_due(&self, now: SystemTime) -> Option<Duration> {
+        self.renew_at.duration_since(now).ok().filter(|wait| !wait.is_zero())
+    }
+
+    fn urgency(&self, now: SystemTime) -> RenewalUrgency {
+        match self.validity.remaining(now) {
+            Duration::ZERO => RenewalUrgency::Expired,
+            remaining if remaining <= self.lifetime / 3 => RenewalUrgency::ExpiringSoon,
+            _ => RenewalUrgency::Normal,
+        }
+    }
+
+    /// Returns a retry backoff scaled to the lifetime, so that several attempts fit before expiry.
+    fn retry_backoff(&self) -> Backoff {
+        let base = (self.lifetime / 50).clamp(MIN_RENEWAL_INTERVAL, Duration::from_secs(30));
+        let cap = (self.lifetime / 20).clamp(MIN_RENEWAL_INTERVAL, Duration::from_secs(3_600));
+        Backoff::new(base, cap)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_net::dial::Direct;
+
+    use super::*;
+    use crate::{
+        identity::enrollment_client::ALPN,
+        testing::{
+            TestSite,
+            gateway::{FakeGateway, VALID_TOKEN},
+        },
+        uplink::gateway_tls::GatewayTls,
+    };
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn one_week_validity() -> (SystemTime, Validity) {
+        let now = UNIX_EPOCH + 20_000 * DAY;
+        (now, Validity { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + 7 * DAY })
+    }
+
+    #[test]
+    fn renewal_is_due_at_or_before_half_lifetime() {
+        let (now, validity) = one_week_validity();
+        let latest = RenewalSchedule::new(validity, 0);
+        assert_eq!(latest.time_until_due(now), Some(7 * DAY / 2));
+        let earliest = RenewalSchedule::new(validity, u64::MAX);
+        assert_eq!(earliest.time_until_due(now), Some(7 * DAY / 2 - 7 * DAY / 10));
+        assert_eq!(latest.time_until_due(now + 4 * DAY), None);
+    }
+
+    #[test]
+    fn renewal_is_urgent_in_last_third_of_lifetime() {
+        let (now, validity) = one_week_validity();
+        let schedule = RenewalSchedule::new(validity, 0);
+        assert_eq!(schedule.urgency(now + 4 * DAY), RenewalUrgency::Normal);
+        assert_eq!(schedule.urgency(now + 5 * DAY), RenewalUrgency::ExpiringSoon);
+        assert_eq!(schedule.urgency(now + 8 * DAY), RenewalUrgency::Expired);
+    }
+
+    #[test]
+    fn shortest_certificate_allows_retries_before_expiry() {
+        let now = UNIX_EPOCH + 20_000 * DAY;
+        let validity =
+            Validity { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + Duration::from_secs(60) };
+        let schedule = RenewalSchedule::new(validity, 0);
+        assert_eq!(schedule.time_until_due(now), Some(Duration::from_secs(30)));
+        let mut backoff = schedule.retry_backoff();
+        let waits: Duration = (0..5).map(|_| backoff.next_delay(u64::MAX)).sum();
+        assert!(waits < Duration::from_secs(20), "{waits:?}");
+    }
+
+    #[test]
+    fn slow_clock_does_not_cause_renewal_loop() {
+        let (now, validity) = one_week_validity();
+        assert!(RenewalSchedule::new(validity, 0).time_until_due(now - 30 * DAY).is_some());
+    }
+
+    fn renewal_task(
+        gateway: &FakeGateway,
+        identity: &Arc<AgentIdentity>,
+        token: &str,
+    ) -> (RenewalTask, mpsc::Receiver<()>) {
+        let client = |client_cert| {
+            let tls = GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
+            FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls)
+        };
+        let late = LateRenewal {
+            client: client(None),
+            token: Some(RegistrationToken::from(token.to_owned())),
+            name: "a".into(),
+            rejections: watch::channel(()).1,
+            conditions: ProcessConditions::default(),
+        };
+        let (renewed_tx, renewed) = mpsc::channel(1);
+        (
+            RenewalTask::new(identity.clone(), client(Some(identity.certificate.clone())), renewed_tx, late),
+            renewed,
+        )
+    }
+
+    #[tokio::test]
+    async fn expired_agent_reenrolls_with_same_id() {
+        let site = Arc::new(TestSite::new());
+        let gateway = FakeGateway::start(site.clone(), 1).await;
+        let identity = site.create_identity(1, 1);
+        let expired = site.issue_certificate_at(
+            &identity.create_csr().unwrap(),
+            identity.ids.group,
+            identity.ids.agent,
+            SystemTime::now() - DAY,
+        );
+        identity.replace_certificate(&expired).unwrap();
+        let (renewal, _) = renewal_task(&gateway, &identity, "old");
+        let schedule = renewal.compute_renewal_schedule().unwrap();
+        assert_eq!(schedule.urgency(SystemTime::now()), RenewalUrgency::Expired);
+        renewal.renew().await.unwrap_err();
+        // This gateway has no grace period.
+        let refused = renewal.renew_late().await.unwrap_err().to_string();
+        assert!(refused.contains("warren agents approve agt-1"), "{refused}");
+
+        let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);
+        assert!(Box::pin(renewal.renew_with_retry(&schedule, false, &mut watch::channel(()).1)).await);
+        assert_eq!(renewed.try_recv(), Ok(()));
+        assert!(identity.validity().unwrap().remaining(SystemTime::now()) > Duration::ZERO);
+        renewal.renew().await.unwrap();
+        // This gateway assigns a new id each time. The agent refuses an id that is not its own.
+        let before = identity.certificate.leaf();
+        let other =
+            renewal.reenroll(&RegistrationToken::from(VALID_TOKEN.to_owned())).await.unwrap_err().to_string();
+        assert!(other.contains("data directory is inconsistent"), "{other}");
+        assert_eq!(identity.certificate.leaf(), before);
+    }
+
+    #[tokio::test]
+    async fn renewal_installs_certificate_and_notifies_uplink() {
+        let site = Arc::new(TestSite::new());
+        let gateway = FakeGateway::start(site.clone(), 1).await;
+        let identity = site.create_identity(1, 1);
+        let before = identity.certificate.leaf();
+        let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);
+        renewal.renew().await.unwrap();
+        renewal.renew().await.unwrap();
+        assert_eq!(gateway.renewal_count(), 2);
+        assert_ne!(identity.certificate.leaf(), before);
+        assert_eq!(renewed.try_recv(), Ok(()));
+        assert_eq!(gateway.confirmation_count(), 0);
+        renewal.confirm_renewal().await;
+        assert_eq!(gateway.confirmation_count(), 1);
+        gateway.mark_cloned();
+        let refused = renewal.renew().await.unwrap_err();
+        assert!(
+            matches!(refused, RenewalError::Gateway(GatewayRequestError::Rejected { .. })),
+            "{refused:?}"
+        );
+        assert!(refused.to_string().contains("identity_cloned"), "{refused:?}");
+    }
+}

@@ -1,0 +1,252 @@
+//! Enrollment: on its first start, the agent exchanges a registration token and a certificate signing request
+//! for an identity.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use thiserror::Error;
+use tokio::time::sleep;
+use warren_api::v1;
+use warren_core::{
+    id::{AgentId, GroupId},
+    limits::backoff::Backoff,
+    message_formatting,
+    status::ConditionKind,
+};
+use warren_identity::{TlsError, TrustStore, tls};
+use warren_net::conditions::ProcessConditions;
+
+use crate::{
+    config::{AgentConfig, RegistrationToken},
+    identity::{
+        AgentIds, DataDir, IssuedCertificate, StoredIdentityError,
+        enrollment_client::{ALPN, FailoverClient, GatewayRequestError, error_chain},
+    },
+    uplink::gateway_tls::GatewayTls,
+};
+
+mod gateway_ca;
+
+pub(crate) use gateway_ca::discover_ca;
+
+/// Enrollment failed.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum EnrollError {
+    #[error("no registration token provided; pass --token or set REGISTRATION_JWT")]
+    NoToken,
+    #[error("the token is a user or caller token, not a registration token")]
+    WrongTokenType,
+    #[error("failed to read token file `{}`", path.display())]
+    TokenFile { path: PathBuf, source: std::io::Error },
+    /// The gateway rejected the token.
+    #[error(transparent)]
+    Rejected(GatewayRequestError),
+    /// The request did not reach a gateway, or awaits approval. It is retried.
+    #[error(transparent)]
+    Request(GatewayRequestError),
+    /// The CA that a fingerprint or a ConfigMap identifies is not available. Enrollment is retried.
+    #[error("{0}")]
+    CaUnavailable(String),
+    #[error("failed to initialize TLS")]
+    Tls(#[from] TlsError),
+    #[error("invalid response from the gateway: {0}")]
+    InvalidResponse(String),
+    #[error(transparent)]
+    Storage(#[from] StoredIdentityError),
+}
+
+/// Enrolls with the first gateway that accepts the token, and stores the identity. `ca` is the content of the
+/// CA file, if there is one.
+///
+/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. Meanwhile,
+/// `conditions` says which. A rejection is final, except in a Kubernetes pod with a token file: the file is
+/// replaced in place, and exiting would only add a restart backoff. The future is cancel-safe: the next
+/// attempt reuses the key.
+pub(crate) async fn enroll(
+    config: &AgentConfig,
+    ca: Option<&str>,
+    extra_ca: Option<&Arc<TrustStore>>,
+    data_dir: &DataDir,
+    conditions: &ProcessConditions,
+) -> Result<(), EnrollError> {
+    let token = config.token.as_ref().ok_or(EnrollError::NoToken)?;
+    let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
+    let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
+    let mut backoff = Backoff::default();
+    let mut proxy_backoff = Backoff::REJECTED;
+    let mut approval = Backoff::SLOW;
+    let mut pending_approval = None;
+    conditions.raise(ConditionKind::NotEnrolled, "");
+    let response = loop {
+        match Box::pin(attempt_enrollment(config, token, csr.clone(), ca, extra_ca)).await {
+            Ok(response) => break response,
+            Err(EnrollError::Request(GatewayRequestError::AwaitingApproval { message })) => {
+                if pending_approval.as_ref() != Some(&message) {
+                    tracing::warn!("{message}");
+                    data_dir.set_pending_approval(Some(&message))?;
+                    conditions.raise(ConditionKind::AwaitingApproval, &message);
+                    pending_approval = Some(message);
+                }
+                sleep(approval.next_delay(rand::random())).await;
+            }
+            Err(
+                error @ (EnrollError::Request(GatewayRequestError::Unreachable { .. })
+                | EnrollError::CaUnavailable(_)),
+            ) => {
+                conditions.raise(ConditionKind::NotEnrolled, &error.to_string());
+                let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
+                tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment failed, retrying");
+                sleep(wait).await;
+            }
+            Err(error @ EnrollError::Request(GatewayRequestError::ProxyRejected { .. })) => {
+                let wait = proxy_backoff.next_delay(rand::random());
+                tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment blocked by the proxy, retrying");
+                sleep(wait).await;
+            }
+            Err(error) => {
+                if pending_approval.take().is_some() || matches!(error, EnrollError::Rejected(_)) {
+                    data_dir.set_pending_approval(None)?;
+                    conditions.clear(ConditionKind::AwaitingApproval);
+                }
+                if !waits_for_token || matches!(error, EnrollError::Tls(_)) {
+                    return Err(error);
+                }
+                let error = error_chain(&error);
+                let wait = approval.next_delay(rand::random());
+                conditions.raise(ConditionKind::NotEnrolled, &error);
+                tracing::error!(error, retry_in = %message_formatting::display_duration(wait), "token not accepted, retrying");
+                sleep(wait).await;
+            }
+        }
+    };
+    let (ids, issued) = parse_enroll_response(response)?;
+    data_dir.store_identity(&ids, &issued)?;
+    data_dir.set_pending_approval(None)?;
+    conditions.clear(ConditionKind::AwaitingApproval);
+    conditions.clear(ConditionKind::NotEnrolled);
+    tracing::info!(agent = %ids.agent, group = %ids.group, group_name = ids.group_name, "agent enrolled");
+    Ok(())
+}
+
+/// Reads the token and finds the CA again for each attempt, because both may have been replaced.
+async fn attempt_enrollment(
+    config: &AgentConfig,
+    token: &RegistrationToken,
+    csr: Vec<u8>,
+    ca: Option<&str>,
+    extra_ca: Option<&Arc<TrustStore>>,
+) -> Result<v1::EnrollResponse, EnrollError> {
+    let request = build_enroll_request(token, csr, &config.name)?;
+    let discovered = if ca.is_none() { discover_ca(config, &request.token, extra_ca).await? } else { None };
+    let (roots, extra_ca) = match discovered {
+        Some(discovered) => (discovered.roots, discovered.load_balancer_cas),
+        None => (TrustStore::new(tls::gateway_roots(ca, None)?)?, extra_ca.cloned()),
+    };
+    let connector = config.proxy.connector(extra_ca.iter().chain([&roots]));
+    let tls = GatewayTls::new(roots, extra_ca, None, ALPN)?;
+    let client = FailoverClient::new(config.gateways.clone(), connector, tls);
+    send_enroll_request(&client, &request).await.map_err(|error| match error {
+        GatewayRequestError::Rejected { .. } => EnrollError::Rejected(error),
+        _ => EnrollError::Request(error),
+    })
+}
+
+/// Returns the group that a token claims, without verifying the signature.
+pub(crate) fn claimed_group(token: &str) -> Option<GroupId> {
+    decode_claims(token)?.get("sub")?.as_str()?.parse().ok()
+}
+
+/// Returns a token's expiry in seconds since the Unix epoch, without verifying the signature.
+pub(crate) fn claimed_expiry(token: &str) -> Option<u64> {
+    decode_claims(token)?.get("exp")?.as_u64()
+}
+
+pub(crate) fn decode_claims(token: &str) -> Option<serde_json::Value> {
+    let body = token.split('.').nth(1)?;
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
+}
+
+/// Builds the enrollment request. `csr` is DER-encoded.
+pub(crate) fn build_enroll_request(
+    token: &RegistrationToken,
+    csr: Vec<u8>,
+    name: &str,
+) -> Result<v1::EnrollRequest, EnrollError> {
+    let token = read_registration_token(token)?;
+    let name = name.to_owned();
+    let version = crate::VERSION.to_owned();
+    Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
+}
+
+/// Sends the enrollment request, without retrying.
+pub(crate) async fn send_enroll_request(
+    client: &FailoverClient,
+    request: &v1::EnrollRequest,
+) -> Result<v1::EnrollResponse, GatewayRequestError> {
+    let call = |mut client: v1::enrollment_client::EnrollmentClient<_>| {
+        let request = request.clone();
+        async move { client.enroll(request).await }
+    };
+    // The site alone decides where its token is sent.
+    client.without_learned_urls().call_any_gateway(call).await
+}
+
+/// Returns the token's text, reading its file if necessary. An empty token is an error.
+pub(crate) fn read_token(token: &RegistrationToken) -> Result<String, EnrollError> {
+    let contents = token.read().map_err(|source| {
+        let path = token.file().unwrap_or(std::path::Path::new("")).to_owned();
+        EnrollError::TokenFile { path, source }
+    })?;
+    if contents.is_empty() { Err(EnrollError::NoToken) } else { Ok(contents) }
+}
+
+/// Like [`read_token`], but rejects user and caller tokens.
+pub(crate) fn read_registration_token(token: &RegistrationToken) -> Result<String, EnrollError> {
+    let text = read_token(token)?;
+    if text.starts_with(warren_identity::bearer_secret::PREFIX) {
+        Err(EnrollError::WrongTokenType)
+    } else {
+        Ok(text)
+    }
+}
+
+pub(crate) fn parse_enroll_response(
+    response: v1::EnrollResponse,
+) -> Result<(AgentIds, IssuedCertificate), EnrollError> {
+    let invalid = |error: warren_core::id::IdError| EnrollError::InvalidResponse(error.to_string());
+    let agent: AgentId = response.agent_id.parse().map_err(invalid)?;
+    let group: GroupId = response.group_id.parse().map_err(invalid)?;
+    let ids = AgentIds { agent, group, group_name: response.group_name };
+    Ok((ids, IssuedCertificate { certificate: response.certificate, bundle: response.bundle }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_and_caller_tokens_are_not_sent_for_enrollment() {
+        let token = RegistrationToken::from(warren_identity::bearer_secret::PREFIX.to_owned() + "abc");
+        assert!(matches!(build_enroll_request(&token, Vec::new(), "a"), Err(EnrollError::WrongTokenType)));
+    }
+
+    #[test]
+    fn claimed_group_is_read_from_token_subject() {
+        let group = GroupId::from_random(5);
+        let body = URL_SAFE_NO_PAD.encode(format!("{{\"sub\":\"{group}\"}}"));
+        assert_eq!(claimed_group(&format!("head.{body}.signature")), Some(group));
+        for text in ["", "a.b.c", "a", "a..c"] {
+            assert_eq!(claimed_group(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn empty_or_unreadable_token_is_an_error() {
+        let empty = RegistrationToken::from(" \n".to_owned());
+        assert!(matches!(read_token(&empty), Err(EnrollError::NoToken)));
+        let gone = RegistrationToken::from("@/nowhere/token".to_owned());
+        let error = read_token(&gone).unwrap_err().to_string();
+        assert_eq!(error, "failed to read token file `/nowhere/token`");
+    }
+}

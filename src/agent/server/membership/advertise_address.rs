@@ -1,0 +1,227 @@
+//! Determines the address that this agent advertises to its peers.
+//!
+//! Unless an operator configures it, this is the address of the interface that routes to the gateway. It can
+//! change at run time, for example when a DHCP lease expires or the host is moved. A detected address is one
+//! that the peer socket accepts and that other hosts can use.
+
+use std::{
+    fs,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    time::Duration,
+};
+
+use tokio::time::timeout;
+use warren_net::dial::resolve_host;
+
+use crate::{
+    config::{AgentConfig, GatewayUrl, ProxySettings, RELAY_ONLY_ADDRESS},
+    identity::{DataDir, warn_if_not_saved},
+    uplink::gateway_list::GatewayList,
+};
+
+/// Timeout for detecting this host's address.
+const DETECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Documentation addresses (RFC 5737 and RFC 3849) that select the default routes. Nothing is sent to them.
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+
+/// Detects this host's current address from its route to a gateway.
+#[derive(Debug, Clone)]
+pub(crate) struct AddressDetector {
+    gateways: Vec<GatewayUrl>,
+    proxy: ProxySettings,
+    /// The wildcard address and port of the peer socket.
+    bound: SocketAddr,
+}
+
+/// Returns the address to advertise at startup and, unless the address is fixed, a detector for later
+/// changes. `bound` is the address of the peer socket, if there is one.
+pub(crate) async fn initial_peer_address(
+    config: &AgentConfig,
+    data_dir: &DataDir,
+    bound: Option<SocketAddr>,
+) -> (String, Option<AddressDetector>) {
+    let Some(bound) = bound else { return (RELAY_ONLY_ADDRESS.to_owned(), None) };
+    if let Some(configured) = &config.peer_advertise {
+        return (configured.to_string(), None);
+    }
+    if !bound.ip().is_unspecified() {
+        return (bound.to_string(), None);
+    }
+    let gateways = GatewayList::load(config).proven_urls();
+    let detector = AddressDetector { gateways, proxy: config.proxy.clone(), bound };
+    let detected = detect_ip_with_fallback(&detector, data_dir).await;
+    let address = detected.map(|ip| SocketAddr::new(ip, bound.port()).to_string());
+    (address.unwrap_or_else(|| RELAY_ONLY_ADDRESS.to_owned()), Some(detector))
+}
+
+impl AddressDetector {
+    /// Returns the current `HOST:PORT`, or `None` while there is no route to a gateway.
+    pub(crate) async fn detect(&self) -> Option<String> {
+        let detected = timeout(DETECT_TIMEOUT, self.detect_ip()).await.ok().flatten()?;
+        Some(SocketAddr::new(detected, self.bound.port()).to_string())
+    }
+
+    async fn detect_ip(&self) -> Option<IpAddr> {
+        for gateway in &self.gateways {
+            let Ok(first_hops) = resolve_host(self.proxy.first_hop(gateway).0).await else { continue };
+            let sources: Vec<_> = first_hops.into_iter().filter_map(source_ip_to).collect();
+            let is_proxied = self.proxy.proxy_for(gateway).is_some();
+            if let Some(chosen) = choose_ip(self.bound.ip(), sources, is_proxied, other_local_ips) {
+                return Some(chosen);
+            }
+        }
+        None
+    }
+}
+
+/// Chooses the address to advertise for a socket that is bound to the wildcard address `bound`.
+///
+/// `sources` are this host's addresses toward the gateway or its proxy. If none of them is of use to a peer,
+/// as with a proxy on loopback, one of the host's `others` is chosen.
+fn choose_ip(
+    bound: IpAddr,
+    mut sources: Vec<IpAddr>,
+    is_proxied: bool,
+    others: impl FnOnce() -> Vec<IpAddr>,
+) -> Option<IpAddr> {
+    if sources.is_empty() {
+        return None;
+    }
+    // Prefer IPv4: a peer may have no IPv6, and IPv6 source addresses are often temporary (RFC 8981).
+    sources.sort_by_key(IpAddr::is_ipv6);
+    let is_usable = |ip: &IpAddr| accepts(bound, *ip) && is_reachable_from_other_hosts(*ip);
+    // A host whose only network is loopback, and which runs the gateway too, has all of its peers on it.
+    let loopback =
+        || sources.iter().copied().find(|ip| !is_proxied && ip.is_loopback() && accepts(bound, *ip));
+    sources.iter().copied().find(is_usable).or_else(|| others().into_iter().find(is_usable)).or_else(loopback)
+}
+
+/// Returns whether a socket that is bound to the wildcard address `bound` accepts connections to `ip`.
+fn accepts(bound: IpAddr, ip: IpAddr) -> bool {
+    bound.is_ipv6() || ip.is_ipv4()
+}
+
+fn is_reachable_from_other_hosts(ip: IpAddr) -> bool {
+    let is_link_scoped = match ip {
+        // 192.0.0.0/29 belongs to the host's own 464XLAT translator (RFC 7335).
+        IpAddr::V4(ip) => ip.is_link_local() || matches!(ip.octets(), [192, 0, 0, 0..8]),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !is_link_scoped && !ip.is_loopback() && !ip.is_unspecified()
+}
+
+/// Returns this host's addresses on its default routes, followed on Linux by those on its other routes.
+fn other_local_ips() -> Vec<IpAddr> {
+    let read_column = |path: &str, column: usize| -> Vec<u128> {
+        let table = fs::read_to_string(path).unwrap_or_default();
+        let cells = table.lines().filter_map(|line| line.split_whitespace().nth(column));
+        cells.filter_map(|cell| u128::from_str_radix(cell, 16).ok()).filter(|network| *network != 0).collect()
+    };
+    // The kernel prints IPv4 networks in host byte order.
+    let ipv4 =
+        read_column("/proc/net/route", 1).into_iter().filter_map(|network| u32::try_from(network).ok());
+    let ipv4 = ipv4.map(|network| IpAddr::V4(Ipv4Addr::from(u32::from_be(network) | 1)));
+    let ipv6 = read_column("/proc/net/if_inet6", 0).into_iter().map(|own| IpAddr::V6(own.into()));
+    DEFAULT_ROUTE_PROBES.into_iter().chain(ipv4).chain(ipv6).filter_map(source_ip_to).collect()
+}
+
+/// Returns the address of the interface that routes to a gateway or its proxy, or `None` if the host has no
+/// address that peers could use.
+///
+/// A DNS outage must not change the agent's address. If no gateway resolves, this falls back to the
+/// previously advertised address if the host still has it, and then to the address on the default route.
+async fn detect_ip_with_fallback(detector: &AddressDetector, data_dir: &DataDir) -> Option<IpAddr> {
+    if let Ok(Some(detected)) = timeout(DETECT_TIMEOUT, detector.detect_ip()).await {
+        warn_if_not_saved(data_dir.store_peer_address(detected));
+        return Some(detected);
+    }
+    let is_accepted = |ip: &IpAddr| accepts(detector.bound.ip(), *ip);
+    let previous = data_dir.last_peer_address().filter(is_accepted);
+    let retained = previous.filter(|address| UdpSocket::bind((*address, 0)).is_ok());
+    let other =
+        || other_local_ips().into_iter().find(|ip| is_accepted(ip) && is_reachable_from_other_hosts(*ip));
+    let fallback = retained.or_else(other).or(previous);
+    if let Some(address) = fallback {
+        tracing::warn!(%address, "the agent found no route to a gateway, so it is advertising a fallback address to its peers");
+    } else {
+        tracing::warn!(listen = %detector.bound, "found no local address that peers can reach; set `peer_advertise`");
+    }
+    fallback
+}
+
+/// Returns the source address that the kernel would use to reach `destination`. Sends nothing.
+fn source_ip_to(destination: IpAddr) -> Option<IpAddr> {
+    let destination = destination.to_canonical();
+    let any: IpAddr =
+        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((destination, 443)).ok()?;
+    socket.local_addr().ok().map(|local| local.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ConfigOverrides;
+
+    #[test]
+    fn advertised_address_is_accepted_by_the_socket_and_usable_by_peers() {
+        let ips = |list: &str| list.split_whitespace().map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
+        // The socket, the addresses toward the first hop, whether that is a proxy, the other addresses.
+        let table = [
+            ("::", "fd99::11 10.0.0.5", false, "", "10.0.0.5"),
+            ("::", "fd99::11", false, "172.17.0.1", "fd99::11"),
+            ("0.0.0.0", "fd99::11", false, "10.0.0.5 fd99::11", "10.0.0.5"),
+            ("0.0.0.0", "fd99::11", false, "fd99::11", ""),
+            ("::", "127.0.0.1", true, "10.0.0.5", "10.0.0.5"),
+            ("::", "::1", true, "169.254.1.1 192.0.0.2 fe80::1 fd99::11", "fd99::11"),
+            ("::", "127.0.0.1", true, "", ""),
+            ("::", "127.0.0.1", false, "10.0.0.5", "10.0.0.5"),
+            ("::", "127.0.0.1", false, "", "127.0.0.1"),
+            ("::", "169.254.1.1", false, "", ""),
+            ("::", "", false, "10.0.0.5", ""),
+        ];
+        for (bound, sources, is_proxied, others, expected) in table {
+            let chosen = choose_ip(bound.parse().unwrap(), ips(sources), is_proxied, || ips(others));
+            assert_eq!(chosen, ips(expected).pop(), "{bound} with {sources} and {others}");
+        }
+    }
+
+    #[tokio::test]
+    async fn dns_failure_does_not_change_peer_address() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path()).unwrap();
+        let detector_for = |gateways: &[&str]| {
+            let config = AgentConfig::load(
+                None,
+                ConfigOverrides::default().with(serde_json::json!({"gateways": gateways})),
+            )
+            .unwrap();
+            AddressDetector {
+                gateways: config.gateways,
+                proxy: config.proxy,
+                bound: "[::]:7400".parse().unwrap(),
+            }
+        };
+        let unresolvable = "https://no-such-host.invalid";
+        let loopback = "https://127.0.0.1";
+        let previous: IpAddr = "127.0.0.9".parse().unwrap();
+        data_dir.store_peer_address(previous).unwrap();
+        let retained = detect_ip_with_fallback(&detector_for(&[unresolvable]), &data_dir).await;
+        assert_eq!(retained, Some(previous));
+        let both = detector_for(&[unresolvable, loopback]);
+        let detected = detect_ip_with_fallback(&both, &data_dir).await.unwrap();
+        assert_ne!(detected, previous, "the second gateway is used if the first does not resolve");
+        assert_eq!(data_dir.last_peer_address(), Some(detected));
+        assert_eq!(
+            detector_for(&[unresolvable]).detect().await,
+            None,
+            "a DNS failure must not change the address"
+        );
+        assert_eq!(
+            detector_for(&[loopback]).detect().await,
+            Some(SocketAddr::new(detected, 7_400).to_string())
+        );
+    }
+}

@@ -1,0 +1,352 @@
+//! Joins the agent to its Raft group, and keeps its advertised address current.
+//!
+//! A new agent asks a gateway for peers to join through. An agent that already has the Raft log can start
+//! without a gateway: it serves immediately, and advertises its address once the gateway and the group are
+//! reachable.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use warren_api::v1;
+use warren_core::{
+    group::view::GroupView, id::AgentId, limits::backoff::Backoff, message_formatting, status::ConditionKind,
+};
+use warren_group::{Group, JoinError};
+use warren_net::conditions::ProcessConditions;
+use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
+
+use crate::{
+    identity::enrollment_client::{FailoverClient, GatewayRequestError},
+    membership::advertise_address::AddressDetector,
+    uplink::UplinkStatus,
+};
+
+/// Interval between checks for a change of this host's address.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for one attempt to join through the known peers.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an agent without quorum asks a gateway for its peers' current addresses.
+const CUT_OFF_DISCOVERY_INTERVAL: Duration = Duration::from_secs(4);
+/// How often an agent with quorum registers its address again. A clone or a restore of the gateway's store
+/// may have replaced it.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The task that joins the group and advertises the agent's address.
+#[derive(Debug)]
+pub(crate) struct MembershipTask {
+    pub(crate) group: Group,
+    pub(crate) enrollment_client: FailoverClient,
+    pub(crate) me: AgentId,
+    /// The agent's display name.
+    pub(crate) name: String,
+    /// The advertised `host:port`.
+    pub(crate) address: String,
+    /// Detects address changes. `None` if the address is fixed.
+    pub(crate) address_detector: Option<AddressDetector>,
+    pub(crate) conditions: ProcessConditions,
+    pub(crate) uplink: watch::Receiver<UplinkStatus>,
+    pub(crate) config: watch::Receiver<Arc<crate::config::ReloadableConfig>>,
+}
+
+/// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
+#[derive(Debug, PartialEq, Eq)]
+struct Discovery {
+    bootstrap: bool,
+    /// The epoch in which to bootstrap the group.
+    epoch: u64,
+    peers: Vec<(AgentId, String)>,
+    /// IDs of the other agents that have had the group's log.
+    log_holders: Vec<String>,
+}
+
+/// An attempt to join the group or to advertise this agent's address failed.
+#[derive(Debug, thiserror::Error)]
+enum MembershipError {
+    #[error(transparent)]
+    Gateway(#[from] GatewayRequestError),
+    #[error(transparent)]
+    Group(#[from] JoinError),
+    #[error("no other agent in the group has advertised its address yet")]
+    NoPeers,
+    #[error(
+        "the group's log may be on {}, which the gateway is waiting for; start or approve those agents, or revoke them if \
+         they are permanently gone",
+        .0.join(", ")
+    )]
+    HoldersUnreachable(Vec<String>),
+    #[error(
+        "{error}; the group's log is on {}; if those agents are permanently gone and not ephemeral, run \
+         `warren agents revoke ID` for each, and the gateway restores the config on the new agents",
+        log_holders.join(", ")
+    )]
+    FirstJoin { error: JoinError, log_holders: Vec<String> },
+}
+
+impl MembershipTask {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        loop {
+            let new_address = tokio::select! {
+                () = stop.cancelled() => return,
+                new_address = wait_for_address_change(self.address_detector.as_ref(), &self.address) => new_address,
+                // This never completes. It is restarted whenever the address changes.
+                () = self.join_and_advertise() => return,
+                () = self.suspend_while_displaced() => return,
+            };
+            tracing::info!(
+                address = new_address,
+                previous_address = self.address,
+                "local address changed, notifying the group"
+            );
+            self.group.set_peer_address(&new_address);
+            self.address = new_address;
+        }
+    }
+
+    /// Keeps this process out of the group while a gateway prefers another one with its identity. Never returns.
+    async fn suspend_while_displaced(&self) {
+        let mut uplink = self.uplink.clone();
+        loop {
+            self.group.set_suspended(uplink.borrow_and_update().is_displaced);
+            if uplink.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Joins the group and advertises the address, and does so again whenever the group is out of reach.
+    /// Never returns.
+    async fn join_and_advertise(&self) {
+        self.join_with_retry().await;
+        wait_until_member(self.group.watch_view(), self.me).await;
+        tracing::info!(agent = %self.me, address = self.address, "joined the group");
+        let mut discovered_at = Instant::now();
+        let mut config = self.config.clone();
+        loop {
+            sleep(CUT_OFF_DISCOVERY_INTERVAL).await;
+            // A reload may have brought a site key, which the gateway must know of.
+            let has_reloaded = config.borrow_and_update().has_changed();
+            if has_reloaded
+                || !current_view(&self.group).quorum
+                || self.group.is_epoch_outdated()
+                || discovered_at.elapsed() >= DISCOVERY_INTERVAL
+            {
+                self.join_with_retry().await;
+                discovered_at = Instant::now();
+            }
+        }
+    }
+
+    /// Joins the group or updates this member's address, retrying until it succeeds.
+    async fn join_with_retry(&self) {
+        let mut backoff = Backoff::STANDARD;
+        let mut rejected_backoff = Backoff::REJECTED;
+        loop {
+            // The tunnel may open while the request is in flight.
+            let new_tunnel = wait_for_new_tunnel(self.uplink.clone());
+            let Err(error) = self.try_join().await else { return };
+            if matches!(error, MembershipError::Gateway(GatewayRequestError::Rejected { .. })) {
+                let wait = rejected_backoff.next_delay(rand::random());
+                tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "gateway rejected the request to join the group");
+                // A gateway that accepts a tunnel no longer rejects this agent.
+                let _ = timeout(wait, new_tunnel).await;
+                continue;
+            }
+            let wait = backoff.next_delay(rand::random());
+            if is_member(&current_view(&self.group)) {
+                // This is not urgent: the group works, only an address may be stale.
+                tracing::info!(%error, retry_in = %message_formatting::display_duration(wait), "failed to advertise peer address, retrying");
+            } else {
+                tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "failed to join the group, retrying");
+            }
+            sleep(wait).await;
+        }
+    }
+
+    async fn try_join(&self) -> Result<(), MembershipError> {
+        let has_log = self.group.has_log();
+        let discovered = match self.discover_peers(has_log).await {
+            // A rejection by the gateway is final: a revoked agent must not rejoin through its peers.
+            Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
+            discovered => discovered,
+        };
+        let needs_approval = matches!(discovered, Err(GatewayRequestError::AwaitingApproval { .. }));
+        self.conditions.set(ConditionKind::ReplacementApprovalRequired, needs_approval.then_some(""));
+        if let Ok(discovery) = &discovered {
+            self.group.set_peer_hints(&discovery.peers);
+        }
+        if !has_log {
+            let discovery = discovered?;
+            if discovery.bootstrap {
+                tracing::info!("bootstrapping the group");
+                return Ok(self.group.bootstrap_at(discovery.epoch).await?);
+            }
+            if discovery.peers.is_empty() {
+                return Err(match discovery.log_holders {
+                    holders if holders.is_empty() => MembershipError::NoPeers,
+                    holders => MembershipError::HoldersUnreachable(holders),
+                });
+            }
+            let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
+            return join_result.map_err(|error| match discovery.log_holders {
+                // The gateway asks for an approval only if a member is connected, so none needs revoking.
+                log_holders if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) => {
+                    error.into()
+                }
+                log_holders => MembershipError::FirstJoin { error, log_holders },
+            });
+        }
+        let view = current_view(&self.group);
+        if self.is_member_record_current(&view) {
+            // The group's record is current. Registering with the gateway only helps new agents find this
+            // one.
+            return Ok(discovered.map(|_| ())?);
+        }
+        // Use both sources: the gateway has the newest addresses, and the local log works without a gateway.
+        let (mut peers, gateway_result) = match discovered {
+            Ok(discovery) => (discovery.peers, Ok(())),
+            Err(error) => (Vec::new(), Err(error)),
+        };
+        let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
+        peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
+        // The only member of a group needs no peers for this.
+        self.group.join(&peers, JOIN_TIMEOUT).await?;
+        // Retry until the gateway also has the address, because new agents get their peers from it.
+        Ok(gateway_result?)
+    }
+
+    /// Returns whether the group's record has this agent's current name, address and version.
+    fn is_member_record_current(&self, view: &GroupView) -> bool {
+        let Some(member) = view.state.members.get(&self.me) else { return false };
+        member.peer_address == self.address && member.name == self.name && member.version == crate::VERSION
+    }
+
+    async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {
+        let peer_address = self.address.clone();
+        let name = self.name.clone();
+        let site_key = self.config.borrow().secrets.site_key.clone();
+        let site_key_proof = site_key.map(|key| key.prove_possession(self.me)).unwrap_or_default().into();
+        let request = v1::DiscoverRequest { peer_address, has_log, name, site_key_proof };
+        let response = self.enrollment_client.call_any_gateway(|mut client| {
+            let request = request.clone();
+            async move { client.discover(request).await }
+        });
+        let response = response.await?;
+        let keys: Vec<[u8; 32]> = response.signers.iter().filter_map(|key| key[..].try_into().ok()).collect();
+        self.group.set_gateway_keys(&keys);
+        Ok(parse_discovery(response, self.me))
+    }
+}
+
+/// Resolves once the number of verified tunnels has increased, counting from this call.
+fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future<Output = ()> {
+    let mut previous = uplink.borrow().verified;
+    async move {
+        let has_increased =
+            |status: &UplinkStatus| std::mem::replace(&mut previous, status.verified) < status.verified;
+        if uplink.wait_for(has_increased).await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+/// Waits until this host no longer has the address `current` and reaches a gateway from a new address.
+/// Returns the new address.
+async fn wait_for_address_change(address_detector: Option<&AddressDetector>, current: &str) -> String {
+    let Some(address_detector) = address_detector else { return std::future::pending().await };
+    // Accept an address only after seeing it twice in a row. While one interface comes up, another may
+    // briefly carry the route.
+    let mut candidate = None;
+    loop {
+        sleep(ADDRESS_CHECK_INTERVAL).await;
+        if is_local_address(current) {
+            continue;
+        }
+        let detected = address_detector.detect().await.filter(|detected| detected != current);
+        if let Some(detected) = detected.clone().filter(|detected| candidate.as_ref() == Some(detected)) {
+            return detected;
+        }
+        candidate = detected;
+    }
+}
+
+/// Returns whether an interface of this host has the IP address in `address`.
+fn is_local_address(address: &str) -> bool {
+    let ip = address.parse().map(|address: SocketAddr| address.ip());
+    ip.is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+}
+
+/// Resolves once `me` is a member in the group's view. Never resolves if the group stops before.
+pub(crate) async fn wait_until_member(mut view: watch::Receiver<Arc<GroupView>>, me: AgentId) {
+    if view.wait_for(|view| view.state.members.contains_key(&me)).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+/// Returns this member's current view of the group.
+pub(crate) fn current_view(group: &Group) -> Arc<GroupView> {
+    group.watch_view().borrow().clone()
+}
+
+/// Returns whether the agent that holds this view is a member of the group.
+pub(crate) fn is_member(view: &GroupView) -> bool {
+    view.state.members.contains_key(&view.me)
+}
+
+/// Parses a discovery response, skipping this agent and peers with malformed IDs.
+fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
+    let peers = response.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
+    Discovery {
+        bootstrap: response.bootstrap,
+        epoch: response.epoch,
+        peers: peers.filter(|(id, _)| *id != me).collect(),
+        log_holders: response.log_holders,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn only_a_new_tunnel_ends_the_wait_after_a_rejection() {
+        let with_tunnels = |verified| UplinkStatus { verified, ..UplinkStatus::default() };
+        let uplink = watch::Sender::new(with_tunnels(2));
+        let mut waiting = Box::pin(wait_for_new_tunnel(uplink.subscribe()));
+        for (verified, has_ended) in [(2, false), (0, false), (1, true)] {
+            uplink.send_replace(with_tunnels(verified));
+            assert_eq!(waiting.as_mut().now_or_never().is_some(), has_ended, "{verified} tunnels");
+        }
+        let not_polled_yet = wait_for_new_tunnel(uplink.subscribe());
+        uplink.send_replace(with_tunnels(2));
+        assert!(not_polled_yet.now_or_never().is_some());
+    }
+
+    #[test]
+    fn discovery_skips_self_and_malformed_ids() {
+        let me = AgentId::from_random(1);
+        let peer = |id: String| v1::discover_response::Peer { id, address: "10.0.0.2:7400".into() };
+        let other = AgentId::from_random(2);
+        let peers = vec![peer(me.to_string()), peer("??".into()), peer(other.to_string())];
+        let parsed =
+            parse_discovery(v1::DiscoverResponse { bootstrap: false, peers, ..Default::default() }, me);
+        assert_eq!(
+            parsed,
+            Discovery {
+                bootstrap: false,
+                epoch: 0,
+                peers: vec![(other, "10.0.0.2:7400".into())],
+                log_holders: Vec::new()
+            }
+        );
+    }
+}

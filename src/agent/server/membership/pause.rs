@@ -1,0 +1,249 @@
+//! Carries out `warren agent pause` and `resume`, and shares pauses with the group. See [`warren_core::group::pause`].
+//!
+//! The command creates an empty file in the data directory, which works across users, in a container and on a full disk.
+//! The agent removes the file once it has stored the result.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Mutex, watch},
+    task::spawn_blocking,
+    time::sleep,
+};
+use tokio_util::sync::CancellationToken;
+use warren_core::{
+    group::{
+        pause::{PauseLedger, PauseNotice},
+        state::{GroupCommand, RequestId},
+        view::GroupView,
+    },
+    id::GroupId,
+    message_formatting::error_chain,
+    status::ConditionKind,
+};
+use warren_group::Group;
+use warren_identity::owner_only_file;
+use warren_net::conditions::ProcessConditions;
+
+use crate::{
+    audit_log::{AuditEntry, AuditLog},
+    config::ReloadableConfig,
+    identity::remove_if_present,
+    membership::membership_task::current_view,
+};
+
+const STATE_FILE: &str = "agent.pause";
+const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the site's admin asks the agent to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PauseRequest {
+    Pause,
+    Resume,
+}
+
+/// What an agent has stored about pauses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PauseState {
+    pub ledger: PauseLedger,
+    /// The names of the other members that have not followed this agent's latest pause, or its end.
+    pub unconfirmed: Vec<String>,
+}
+
+/// The task that owns the agent's [`PauseState`].
+#[derive(Debug)]
+pub(crate) struct PauseTask {
+    pub(crate) data_dir: PathBuf,
+    pub(crate) name: String,
+    pub(crate) group_id: GroupId,
+    pub(crate) group: Group,
+    pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
+    pub(crate) conditions: ProcessConditions,
+    pub(crate) audit_log: AuditLog,
+    pub(crate) is_paused: watch::Sender<bool>,
+    pub(crate) state: PauseState,
+    /// What the data directory has. It lags behind `state` while the disk is unwritable.
+    pub(crate) stored: PauseState,
+    /// The request that has been applied, but whose file is still there.
+    pub(crate) applied: Option<PauseRequest>,
+    /// Held while the files are in use. A hot restart holds it to leave them to the successor.
+    pub(crate) files_lock: Arc<Mutex<()>>,
+}
+
+impl PauseRequest {
+    /// Leaves the request for the agent, in place of any earlier one. A stopped agent follows it before it serves.
+    pub fn submit(self, data_dir: &Path) -> io::Result<()> {
+        // This does not follow a link, which the agent's user could have left for root.
+        match fs::File::create_new(self.path(data_dir)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        let opposite = if self == Self::Pause { Self::Resume } else { Self::Pause };
+        remove_if_present(&opposite.path(data_dir))
+    }
+
+    /// Returns the request that the agent has not completed yet.
+    pub fn pending(data_dir: &Path) -> Option<Self> {
+        [Self::Pause, Self::Resume].into_iter().find(|request| request.path(data_dir).exists())
+    }
+
+    fn path(self, data_dir: &Path) -> PathBuf {
+        data_dir.join(match self {
+            Self::Pause => "agent.pause-requested",
+            Self::Resume => "agent.resume-requested",
+        })
+    }
+}
+
+impl PauseState {
+    /// Reads the state from an agent's data directory. An agent that was never paused has the default state.
+    pub fn load(data_dir: &Path) -> io::Result<Self> {
+        match fs::read(data_dir.join(STATE_FILE)) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn store(&self, data_dir: &Path) -> io::Result<()> {
+        owner_only_file::write_private(&data_dir.join(STATE_FILE), &serde_json::to_vec(self)?)
+            .map_err(io::Error::other)
+    }
+}
+
+impl PauseTask {
+    /// Follows requests and the group until `stop` is canceled.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let (notice_tx, notice) = watch::channel(self.state.ledger.notice().clone());
+        let publishing = publish_whenever_needed(self.group.clone(), notice);
+        let mut views = self.group.watch_view();
+        let following = async {
+            loop {
+                let files = self.files_lock.clone().lock_owned().await;
+                let dir = self.data_dir.clone();
+                let request = spawn_blocking(move || PauseRequest::pending(&dir)).await.ok().flatten();
+                self.update(request);
+                notice_tx.send_if_modified(|notice| {
+                    std::mem::replace(notice, self.state.ledger.notice().clone()) != *notice
+                });
+                self.store_and_confirm(request).await;
+                drop(files);
+                let known = views.borrow_and_update().state.pause_notices.clone();
+                tokio::select! {
+                    () = sleep(REQUEST_POLL_INTERVAL) => {}
+                    Ok(_) = views.wait_for(|view| view.state.pause_notices != known) => {}
+                }
+            }
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = following => {}
+            () = publishing => {}
+        }
+    }
+
+    /// Applies the group's notices and `request`, and tells the rest of the agent.
+    pub(crate) fn update(&mut self, request: Option<PauseRequest>) {
+        let view = current_view(&self.group);
+        let site_key = self.config.borrow().secrets.site_key.clone();
+        let derive_key =
+            |nonce: &str| site_key.as_ref().map(|key| key.derive_pause_key(self.group_id, nonce));
+        let ledger = &mut self.state.ledger;
+        ledger.merge(view.state.pause_notices.values());
+        let is_new = std::mem::replace(&mut self.applied, request) != request;
+        match request.filter(|_| is_new) {
+            Some(PauseRequest::Pause) => {
+                self.audit_log.record(AuditEntry::PauseRequested);
+                let nonce = random_text();
+                let key = derive_key(&nonce).unwrap_or_else(random_text);
+                ledger.pause(&self.name, nonce, key);
+            }
+            Some(PauseRequest::Resume) => {
+                self.audit_log.record(AuditEntry::ResumeRequested);
+                ledger.resume(derive_key);
+            }
+            None => {}
+        }
+        let none = PauseNotice::default();
+        let has_followed = |id| {
+            id == view.me
+                || ledger.notice().is_followed_by(view.state.pause_notices.get(&id).unwrap_or(&none))
+        };
+        let unconfirmed = view.state.members.iter().filter(|(id, _)| !has_followed(**id));
+        self.state.unconfirmed = unconfirmed.map(|(_, member)| member.name.clone()).collect();
+
+        let paused_at = ledger.current().map(|pause| pause.agent.clone());
+        let detail = paused_at.as_ref().map(|agent| format!("at agent {agent}"));
+        self.conditions.set(ConditionKind::Paused, detail.as_deref());
+        let is_paused = paused_at.is_some();
+        if self.is_paused.send_if_modified(|was_paused| std::mem::replace(was_paused, is_paused) != is_paused)
+        {
+            self.audit_log
+                .record(paused_at.map_or(AuditEntry::Resumed, |at_agent| AuditEntry::Paused { at_agent }));
+        }
+    }
+
+    /// Stores the state if it has changed, and then removes `request`. The next round retries after a failure.
+    async fn store_and_confirm(&mut self, request: Option<PauseRequest>) {
+        if self.state == self.stored && request.is_none() {
+            return;
+        }
+        let state = self.state.clone();
+        let dir = self.data_dir.clone();
+        let storing = spawn_blocking(move || {
+            let stored = state.store(&dir);
+            // If storing failed, keep a pause request, so that a restart pauses again. Never keep a resume request,
+            // which would end a later pause.
+            let done = request.filter(|request| stored.is_ok() || *request == PauseRequest::Resume);
+            done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir))).and(stored)
+        });
+        match storing.await.map_err(io::Error::from).flatten() {
+            Ok(()) => {
+                self.stored = self.state.clone();
+                self.applied = None;
+            }
+            Err(error) => {
+                warren_net::sampled!(warn, error = error_chain(&error), "failed to store the pause, retrying")
+            }
+        }
+    }
+}
+
+/// Proposes this agent's notice whenever the group's state lacks it, as it does after a recovery.
+async fn publish_whenever_needed(group: Group, mut notices: watch::Receiver<PauseNotice>) {
+    let mut views = group.watch_view();
+    loop {
+        let notice = notices.borrow_and_update().clone();
+        let view = views.borrow_and_update().clone();
+        if view.quorum && view.state.members.contains_key(&view.me) && !is_published(&view, &notice) {
+            let command = GroupCommand::Pause { member: view.me, notice };
+            if !matches!(group.propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT).await, Ok(Ok(_)))
+            {
+                tracing::warn!("failed to tell the group about a pause or its end, retrying");
+            }
+            sleep(REQUEST_POLL_INTERVAL).await;
+            continue;
+        }
+        drop(view);
+        tokio::select! {
+            Ok(()) = notices.changed() => {}
+            Ok(()) = views.changed() => {}
+            else => return,
+        }
+    }
+}
+
+fn is_published(view: &GroupView, notice: &PauseNotice) -> bool {
+    view.state.pause_notices.get(&view.me).map_or(notice.is_empty(), |published| published == notice)
+}
+
+fn random_text() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}

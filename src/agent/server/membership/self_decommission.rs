@@ -1,0 +1,184 @@
+//! Permanently removes an agent from its group when it is uninstalled or its StatefulSet is scaled down.
+//!
+//! The agent first leaves the Raft group, which decides whether it can spare this member and then bans its
+//! ID. It then asks a gateway to revoke the ID. If no gateway responds, an operator can revoke it later. A
+//! marker file in the data directory makes the next start enroll as a new agent.
+//!
+//! A scaled-down pod is deleted whether or not the group responds. It then has only its ID revoked, and the
+//! gateway removes it from the group later, recovering the group first if it has lost quorum.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, sleep, timeout};
+use warren_api::v1;
+use warren_core::{group::state::ProposalRejection, id::AgentId, message_formatting};
+use warren_group::{Group, ProposeError};
+
+use crate::{
+    config::KubernetesConfig,
+    identity::{
+        DataDir,
+        enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
+    },
+    membership::statefulset_scaledown_check,
+};
+
+/// Total time allowed for leaving the group. Several members may leave at once, and the group removes one at
+/// a time.
+const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for one leave request to the group.
+const LEAVE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay between leave requests.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const NOTIFY_GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a gateway has to say whether this process is a copy. Its own check can take 3 seconds.
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Removes this agent from its group and has its ID revoked.
+#[derive(Debug)]
+pub(crate) struct Decommission {
+    pub(crate) group: Group,
+    pub(crate) enrollment_client: FailoverClient,
+    pub(crate) data_dir: DataDir,
+    pub(crate) agent_id: AgentId,
+}
+
+/// Why a stopping agent will not come back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaveReason {
+    Uninstall,
+    ScaleDown,
+}
+
+/// The group's response to a request to leave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LeaveOutcome {
+    Removed,
+    /// The group cannot do without this agent.
+    Refused,
+    /// The group could not decide in time.
+    Undecided,
+}
+
+/// Returns why this stopping agent must leave its group. Returns `None` if it need not, or if that cannot be
+/// determined.
+pub(crate) async fn reason_to_leave(
+    data_dir: &DataDir,
+    kubernetes: Option<&KubernetesConfig>,
+) -> Option<LeaveReason> {
+    match data_dir.take_leave_request(SystemTime::now()) {
+        Ok(true) => return Some(LeaveReason::Uninstall),
+        Ok(false) => {}
+        Err(error) => {
+            let error = error_chain(&error);
+            tracing::warn!(
+                error,
+                "failed to check for a request to leave the group; this agent will remain a member"
+            );
+        }
+    }
+    let kubernetes = kubernetes?;
+    match statefulset_scaledown_check::is_pod_scaled_down(kubernetes).await {
+        Ok(is_removed) => is_removed.then_some(LeaveReason::ScaleDown),
+        Err(error) => {
+            let error = error_chain(&error);
+            tracing::warn!(pod = %kubernetes.pod, error, "failed to check whether the StatefulSet was scaled down; this agent will stay in the group");
+            None
+        }
+    }
+}
+
+impl Decommission {
+    /// Leaves the group, then notifies a gateway. The peer listener must still be running. A revoked agent
+    /// only notifies the gateway, because its peers no longer accept its requests.
+    pub(crate) async fn run(&self, reason: LeaveReason, is_revoked: bool) {
+        if reason == LeaveReason::Uninstall && self.is_copy().await {
+            return tracing::warn!(agent = %self.agent_id, "not leaving the group, because another host is using this identity; uninstall this copy without leaving, and delete its data directory");
+        }
+        let is_member = !is_revoked && self.group.has_log();
+        let outcome = if is_member { self.leave_group().await } else { LeaveOutcome::Removed };
+        match outcome {
+            LeaveOutcome::Removed => {
+                self.mark_left_group();
+                match self.request_revocation().await {
+                    None => {
+                        tracing::info!(agent = %self.agent_id, "left the group and will enroll as a new agent on next start")
+                    }
+                    Some(error) => {
+                        tracing::warn!(agent = %self.agent_id, error, "left the group but failed to notify a gateway; revoke this agent manually")
+                    }
+                }
+            }
+            LeaveOutcome::Undecided if reason == LeaveReason::ScaleDown => {
+                match self.request_revocation().await {
+                    None => {
+                        self.mark_left_group();
+                        tracing::info!(agent = %self.agent_id, "revoked this agent, which the gateway will remove from the group");
+                    }
+                    Some(error) => {
+                        tracing::warn!(agent = %self.agent_id, error, "failed to notify a gateway; revoke this agent manually");
+                    }
+                }
+            }
+            LeaveOutcome::Undecided | LeaveOutcome::Refused => {}
+        }
+    }
+
+    /// Returns whether a gateway says that another process holds this identity. The group cannot tell the two
+    /// apart, and would ban both.
+    async fn is_copy(&self) -> bool {
+        let request = self
+            .enrollment_client
+            .call_any_gateway(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+        let result = timeout(COPY_CHECK_TIMEOUT, request).await;
+        matches!(result, Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "identity_cloned")
+    }
+
+    fn mark_left_group(&self) {
+        if let Err(error) = self.data_dir.mark_left_group(self.agent_id) {
+            let error = error_chain(&error);
+            tracing::error!(agent = %self.agent_id, error, "left the group but failed to record the departure; clear the data directory before restarting");
+        }
+    }
+
+    /// Asks a gateway to revoke this agent. Returns the error message if that fails.
+    async fn request_revocation(&self) -> Option<String> {
+        let request = self
+            .enrollment_client
+            .call_any_gateway(|mut client| async move { client.leave(v1::LeaveRequest {}).await });
+        match timeout(NOTIFY_GATEWAY_TIMEOUT, request).await {
+            Ok(Ok(_)) => None,
+            // An earlier request succeeded, but its response was lost.
+            Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "revoked" => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some(format!(
+                "request timed out after {}",
+                message_formatting::display_duration(NOTIFY_GATEWAY_TIMEOUT)
+            )),
+        }
+    }
+
+    /// Asks the group to remove this agent, retrying until a timeout.
+    async fn leave_group(&self) -> LeaveOutcome {
+        let deadline = Instant::now() + LEAVE_GROUP_TIMEOUT;
+        loop {
+            let (outcome, error) = match self.group.leave(LEAVE_REQUEST_TIMEOUT).await {
+                Ok(Ok(_) | Err(ProposalRejection::UnknownMember(_) | ProposalRejection::Departed(_))) => {
+                    return LeaveOutcome::Removed;
+                }
+                Ok(Err(rejection)) => (LeaveOutcome::Refused, rejection.to_string()),
+                // This agent is the only voter.
+                Err(error @ ProposeError::WouldLoseQuorum { voters: 0, .. }) => {
+                    (LeaveOutcome::Refused, error.to_string())
+                }
+                Err(error) => (LeaveOutcome::Undecided, error.to_string()),
+            };
+            if Instant::now() + RETRY_DELAY + LEAVE_REQUEST_TIMEOUT > deadline {
+                tracing::warn!(agent = %self.agent_id, error, "failed to leave the group, giving up");
+                return outcome;
+            }
+            tracing::debug!(agent = %self.agent_id, error, "failed to leave the group, retrying");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Detects whether a StatefulSet scale-down has removed this agent's pod.
+//!
+//! Kubernetes does not tell a pod why it is being terminated. A pod whose ordinal is outside the set's
+//! desired range will not come back, whereas any other pod is rescheduled. The agent therefore reads the
+//! StatefulSet at shutdown.
+//!
+//! The StatefulSet also tells a draining agent whether any other pod is left to take new sessions.
+
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
+
+use hyper::{
+    Request, StatusCode,
+    header::{ACCEPT, AUTHORIZATION},
+};
+use serde::Deserialize;
+use thiserror::Error;
+use tokio::{
+    fs,
+    time::{sleep, timeout},
+};
+use warren_core::{group::view::GroupView, message_formatting};
+use warren_identity::{TlsError, TrustStore, tls};
+use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
+
+use crate::config::{KubernetesConfig, PodName};
+
+/// Timeout for the API request. It is short because a terminating pod has little time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a draining agent checks whether another pod is ready.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum response size, in bytes. A typical StatefulSet is about 20 KiB.
+const MAX_RESPONSE_SIZE: usize = 1 << 20;
+
+/// The StatefulSet could not be read.
+#[derive(Debug, Error)]
+pub(crate) enum KubernetesApiError {
+    #[error("failed to read service account file `{}`", path.display())]
+    ServiceAccount { path: PathBuf, source: io::Error },
+    #[error("invalid CA certificate for the Kubernetes API")]
+    InvalidCa(#[from] TlsError),
+    #[error("Kubernetes API request failed")]
+    Http(#[from] HttpError),
+    #[error(
+        "the Kubernetes API returned {0}; check that the pod's service account has `get` permission on its StatefulSet"
+    )]
+    Status(StatusCode),
+    #[error("the Kubernetes API response is not a valid StatefulSet")]
+    InvalidResponse(#[from] serde_json::Error),
+    #[error(
+        "Kubernetes API request timed out after {}",
+        message_formatting::display_duration(REQUEST_TIMEOUT)
+    )]
+    Timeout,
+}
+
+/// The pods that a StatefulSet should have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DesiredPods {
+    replicas: u32,
+    /// The first ordinal.
+    start_ordinal: u32,
+    /// The set is being deleted, with all of its pods.
+    is_deleting: bool,
+    /// The set reports that none of its pods is ready.
+    has_no_ready_pod: bool,
+}
+
+/// Returns whether a scale-down removed the pod with this `ordinal`. Returns `false` if the StatefulSet was
+/// scaled to zero or is being deleted, because its pods may return and need their group to still exist.
+const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
+    let DesiredPods { replicas, start_ordinal, is_deleting, .. } = desired;
+    let is_in_range = ordinal >= start_ordinal && ordinal - start_ordinal < replicas;
+    !is_deleting && replicas > 0 && !is_in_range
+}
+
+/// Asks the API server whether a scale-down has removed this agent's pod.
+pub(crate) async fn is_pod_scaled_down(config: &KubernetesConfig) -> Result<bool, KubernetesApiError> {
+    let desired = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config))
+        .await
+        .map_err(|_| KubernetesApiError::Timeout)??;
+    tracing::info!(pod = %config.pod, replicas = desired.replicas, start_ordinal = desired.start_ordinal, deleting = desired.is_deleting, "checked whether the StatefulSet is scaling down");
+    Ok(is_ordinal_removed(config.pod.ordinal, desired))
+}
+
+/// Resolves once draining only prolongs an outage: no agent takes new sessions, and the replacement of this
+/// pod cannot start until it has exited. `view` returns the agent's current view of its group.
+pub(crate) async fn wait_until_drain_blocks_service(
+    config: &KubernetesConfig,
+    view: impl Fn() -> Arc<GroupView>,
+) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        // The scale-down check has reported any error. Without an answer, the drain takes its full time.
+        let Ok(Ok(desired)) = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config)).await else { continue };
+        let view = view();
+        let peers = view.reachable_peers.iter().filter_map(|id| view.state.members.get(id));
+        if is_drain_blocking(&config.pod, desired, peers.map(|peer| peer.name.as_str())) {
+            return;
+        }
+    }
+}
+
+/// `peers` has the names of the reachable members, which may run outside the StatefulSet.
+fn is_drain_blocking<'a>(
+    pod: &PodName,
+    desired: DesiredPods,
+    mut peers: impl Iterator<Item = &'a str>,
+) -> bool {
+    let will_be_replaced =
+        !desired.is_deleting && desired.replicas > 0 && !is_ordinal_removed(pod.ordinal, desired);
+    will_be_replaced
+        && desired.has_no_ready_pod
+        && peers.all(|name| name.rsplit_once('-').is_some_and(|(set, _)| set == pod.stateful_set))
+}
+
+async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
+    // Read the files on every call, because Kubernetes rotates the token.
+    let token = read_service_account_file(config, "token").await?;
+    let roots = read_service_account_file(config, "ca.crt").await?;
+    let api = &config.api_server;
+    let pod = &config.pod;
+    let tls = tls::agent_client_config(TrustStore::from_pem(&roots)?, None, &["http/1.1"])?;
+    let url =
+        format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.stateful_set);
+    let request = Request::get(url)
+        .header(ACCEPT, "application/json")
+        .header(AUTHORIZATION, format!("Bearer {}", token.trim()));
+    let response =
+        http_client::send(request, Vec::new(), ServerTrust::Custom(tls), ProxySelection::Direct).await?;
+    if response.status() != StatusCode::OK {
+        return Err(KubernetesApiError::Status(response.status()));
+    }
+    parse_stateful_set(&response.read_body(MAX_RESPONSE_SIZE).await?)
+}
+
+async fn read_service_account_file(
+    config: &KubernetesConfig,
+    name: &str,
+) -> Result<String, KubernetesApiError> {
+    let path = config.service_account_dir.join(name);
+    fs::read_to_string(&path).await.map_err(|source| KubernetesApiError::ServiceAccount { path, source })
+}
+
+fn parse_stateful_set(body: &[u8]) -> Result<DesiredPods, KubernetesApiError> {
+    #[derive(Deserialize)]
+    struct StatefulSet {
+        metadata: ObjectMeta,
+        spec: StatefulSetSpec,
+        status: Option<StatefulSetStatus>,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct StatefulSetStatus {
+        #[serde(default)]
+        ready_replicas: u32,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct ObjectMeta {
+        deletion_timestamp: Option<String>,
+    }
+    #[derive(Deserialize)]
+    struct StatefulSetSpec {
+        replicas: Option<u32>,
+        #[serde(default)]
+        ordinals: Ordinals,
+    }
+    #[derive(Default, Deserialize)]
+    struct Ordinals {
+        #[serde(default)]
+        start: u32,
+    }
+    let set: StatefulSet = serde_json::from_slice(body)?;
+    Ok(DesiredPods {
+        // The Kubernetes default.
+        replicas: set.spec.replicas.unwrap_or(1),
+        start_ordinal: set.spec.ordinals.start,
+        is_deleting: set.metadata.deletion_timestamp.is_some(),
+        has_no_ready_pod: set.status.is_some_and(|status| status.ready_replicas == 0),
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,235 @@
+//! Applies bandwidth limits to sessions: the resource's, the group's and the agent's own.
+//!
+//! The agent enforces both directions, so the limits hold across any number of gateways. The group's and the
+//! resources' limits are shared with the other agents, as [`fair_share`] describes.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use ::metrics::{Counter, Gauge};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
+use tokio_util::sync::CancellationToken;
+use warren_core::{
+    bandwidth::{BandwidthLimit, Demand, DemandReport, LimitKey, TrafficDirection, fair_share},
+    group::view::GroupView,
+    id::Name,
+};
+use warren_group::{Group, PeerDemands};
+use warren_tunnel::{
+    SessionStream,
+    shaper::{Shaper, ShaperPair},
+};
+
+use crate::{config::ReloadableConfig, metrics};
+
+/// How often the agent measures its demand while a limit is set.
+const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the agent repeats a report that has not changed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long without a report, an agent's share goes to the others.
+const REPORT_LIFETIME: Duration = Duration::from_secs(3);
+/// The lowest share of a limit, in wire bytes per second. With less, the gateways' echo checks would time out.
+const MIN_SHARE: u64 = 1_000;
+
+/// The shapers that an agent's sessions pass through.
+#[derive(Debug, Default)]
+pub(crate) struct SessionShapers {
+    /// Enforces the lower of the agent's own limit and its share of the group's.
+    agent: ShaperPair,
+    resources: Mutex<BTreeMap<Name, ShaperPair>>,
+}
+
+impl SessionShapers {
+    /// Subjects a session to the current limits, and to any that are set later.
+    pub(crate) fn attach(&self, session: SessionStream, resource: Option<&Name>) -> SessionStream {
+        let own = resource.map(|name| self.for_resource(name)).unwrap_or_default();
+        session.with_shapers(own, self.agent.clone())
+    }
+
+    fn for_resource(&self, name: &Name) -> ShaperPair {
+        self.resources.lock().entry(name.clone()).or_default().clone()
+    }
+
+    fn for_limit(&self, key: &LimitKey) -> Arc<Shaper> {
+        let pair = key.resource.as_ref().map_or_else(|| self.agent.clone(), |name| self.for_resource(name));
+        match key.direction {
+            TrafficDirection::Outbound => pair.send,
+            TrafficDirection::Inbound => pair.recv,
+        }
+    }
+
+    fn remove_unused(&self) {
+        self.resources
+            .lock()
+            .retain(|_, pair| Arc::strong_count(&pair.send) + Arc::strong_count(&pair.recv) > 2);
+    }
+}
+
+/// Keeps the shapers' rates in line with the config and with the other agents' demand.
+#[derive(Debug)]
+pub(crate) struct BandwidthTask {
+    pub(crate) shapers: Arc<SessionShapers>,
+    pub(crate) group: Group,
+    pub(crate) view: watch::Receiver<Arc<GroupView>>,
+    pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
+}
+
+type ActiveLimits = BTreeMap<LimitKey, ActiveLimit>;
+
+/// The rates that apply to one shaper, in wire bytes per second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct ConfiguredRates {
+    /// For all agents together.
+    shared: Option<u64>,
+    /// For this agent alone.
+    local: Option<u64>,
+}
+
+/// A limit that is in effect. Dropping it lifts the limit.
+#[derive(Debug)]
+struct ActiveLimit {
+    shaper: Arc<Shaper>,
+    rates: ConfiguredRates,
+    measured: Demand,
+    /// What the other agents know. Shares are computed from this, so that all agents agree.
+    reported: Demand,
+    share: Gauge,
+    waiting: Gauge,
+    bytes: Counter,
+}
+
+impl BandwidthTask {
+    /// Runs until `stop` is canceled. It has no timer while there is no limit.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let mut limits = ActiveLimits::new();
+        let mut peers = self.group.watch_bandwidth_demands();
+        let mut measured_at = Instant::now();
+        let mut reported_at = Instant::now();
+        self.apply_config(&mut limits);
+        loop {
+            apply_shares(&limits, &peers.borrow_and_update());
+            let is_idle = limits.is_empty();
+            tokio::select! {
+                () = stop.cancelled() => return,
+                Ok(()) = self.view.changed() => self.apply_config(&mut limits),
+                Ok(()) = self.config.changed() => self.apply_config(&mut limits),
+                Ok(()) = peers.changed() => {}
+                () = sleep_until(measured_at + MEASUREMENT_INTERVAL), if !is_idle => {
+                    let period = std::mem::replace(&mut measured_at, Instant::now()).elapsed();
+                    limits.values_mut().for_each(|limit| limit.measure(period));
+                    if let Some(report) = next_report(&mut limits, reported_at.elapsed() >= REPORT_INTERVAL) {
+                        self.group.report_bandwidth_demand(&report);
+                        reported_at = measured_at;
+                    }
+                }
+            }
+            if is_idle {
+                measured_at = Instant::now();
+            }
+        }
+    }
+
+    fn apply_config(&self, limits: &mut ActiveLimits) {
+        let view = self.view.borrow().clone();
+        let local = self.config.borrow().bandwidth;
+        let config = &view.state.config;
+        let resources =
+            config.resources.iter().map(|(name, one)| (Some(name), one.bandwidth, BandwidthLimit::default()));
+        let mut previous = std::mem::take(limits);
+        for (resource, shared, local) in resources.chain([(None, config.bandwidth, local)]) {
+            for direction in TrafficDirection::ALL {
+                let rates = ConfiguredRates {
+                    shared: shared.bytes_per_second(direction),
+                    local: local.bytes_per_second(direction),
+                };
+                if rates == ConfiguredRates::default() {
+                    continue;
+                }
+                let key = LimitKey { resource: resource.cloned(), direction };
+                let mut limit =
+                    previous.remove(&key).unwrap_or_else(|| ActiveLimit::new(&key, &self.shapers));
+                if std::mem::replace(&mut limit.rates, rates) != rates {
+                    log_limit(&key, rates);
+                }
+                limits.insert(key, limit);
+            }
+        }
+        previous.into_keys().for_each(|key| log_limit(&key, ConfiguredRates::default()));
+        self.shapers.remove_unused();
+    }
+}
+
+fn log_limit(key: &LimitKey, rates: ConfiguredRates) {
+    tracing::info!(
+        resource = key.resource.as_ref().map(Name::as_str),
+        direction = key.direction.into_str(),
+        group_bits_per_second = rates.shared.map(|rate| rate * 8),
+        agent_bits_per_second = rates.local.map(|rate| rate * 8),
+        "bandwidth limit {}",
+        if rates == ConfiguredRates::default() { "removed" } else { "set" }
+    );
+}
+
+fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands) {
+    let current = peers.values().filter(|(received_at, _)| received_at.elapsed() < REPORT_LIFETIME);
+    for (key, limit) in limits {
+        let others = current.clone().filter_map(|(_, report)| report.get(key).copied());
+        let share =
+            limit.rates.shared.map(|shared| fair_share(shared, limit.reported, others).max(MIN_SHARE));
+        let rate = share.into_iter().chain(limit.rates.local).min();
+        limit.shaper.set_rate(rate);
+        limit.share.set(rate.unwrap_or_default() as f64);
+    }
+}
+
+/// Returns the report to send, if the demand has changed or a refresh is due and the agent is not idle.
+fn next_report(limits: &mut ActiveLimits, is_refresh_due: bool) -> Option<DemandReport> {
+    let needs_report = |limit: &ActiveLimit| {
+        limit.rates.shared.is_some_and(|shared| limit.measured.differs_from(limit.reported, shared))
+            || (is_refresh_due && limit.measured != Demand::default())
+    };
+    if !limits.values().any(needs_report) {
+        return None;
+    }
+    limits.values_mut().for_each(|limit| limit.reported = limit.measured);
+    let in_use = limits.iter().filter(|(_, limit)| limit.reported != Demand::default());
+    Some(in_use.map(|(key, limit)| (key.clone(), limit.reported)).collect())
+}
+
+impl ActiveLimit {
+    fn new(key: &LimitKey, shapers: &SessionShapers) -> Self {
+        let resource = key.resource.as_ref().map(ToString::to_string).unwrap_or_default();
+        let labels = [("resource", resource), ("direction", key.direction.into_str().to_owned())];
+        Self {
+            shaper: shapers.for_limit(key),
+            rates: ConfiguredRates::default(),
+            measured: Demand::default(),
+            reported: Demand::default(),
+            share: ::metrics::gauge!(metrics::BANDWIDTH_SHARE, &labels),
+            waiting: ::metrics::gauge!(metrics::BANDWIDTH_WAITING_SESSIONS, &labels),
+            bytes: ::metrics::counter!(metrics::BANDWIDTH_BYTES_TOTAL, &labels),
+        }
+    }
+
+    fn measure(&mut self, period: Duration) {
+        let usage = self.shaper.take_usage();
+        let ConfiguredRates { shared, local } = self.rates;
+        self.bytes.increment(usage.wire_bytes);
+        self.waiting.set(usage.waited.div_duration_f64(period));
+        let demand =
+            |shared: u64| Demand::from_usage(usage, period, local.map_or(shared, |own| own.min(shared)));
+        self.measured = shared.map(demand).unwrap_or_default();
+    }
+}
+
+impl Drop for ActiveLimit {
+    fn drop(&mut self) {
+        self.shaper.set_rate(None);
+        // A gauge cannot be removed.
+        self.share.set(f64::NAN);
+        self.waiting.set(0.0);
+    }
+}

@@ -1,0 +1,185 @@
+//! Opens a folder only if its directory is the one that this agent has recorded, and that its group serves.
+//!
+//! The record in the data directory protects against a missing mount, even without quorum. The agent publishes the
+//! recorded identity through Raft, where [`GroupState::expected_folder`] compares it with those of the other agents.
+//! It records a directory only after the group has agreed, so an agent that first starts without its share
+//! remembers nothing wrong, and serves as soon as the share is mounted.
+
+use std::{path::Path, time::Duration};
+
+use tokio::time::timeout;
+use warren_core::{
+    group::state::{FeatureLevel, FolderIdentity, GroupCommand, GroupState, RequestId},
+    id::Name,
+};
+use warren_files::{FolderConfig, FolderHandler, FolderRecord, FolderRegistry, MARKER_FILE, OpenFolderError};
+use warren_group::Group;
+
+use crate::membership::membership_task::current_view;
+
+/// How long an agent whose directory is blank lets the other agents claim the folder first.
+const BLANK_FOLDER_DELAY: Duration = Duration::from_secs(2);
+/// How long publishing an identity may take.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The agent's folders. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Folders {
+    registry: FolderRegistry,
+    group: Group,
+}
+
+/// A request to open the folder of one resource.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FolderRequest<'a> {
+    pub(crate) resource: &'a Name,
+    /// The folder's key in the agent's config file.
+    pub(crate) name: &'a Name,
+    pub(crate) config: &'a FolderConfig,
+    /// The timeout of each step.
+    pub(crate) limit: Duration,
+}
+
+/// This agent must not or cannot serve a folder.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FolderError {
+    #[error(transparent)]
+    Open(#[from] OpenFolderError),
+    #[error(
+        "folder `{folder}` is not the same directory as on {agents}; mount the same share, or select only agents \
+         that have it; if the share was replaced, run `warren agent accept-folder {folder}` on each agent's host; if \
+         it is the same read-only share, create a file {MARKER_FILE} with a unique text in it"
+    )]
+    Differs { folder: Name, agents: String },
+    #[error("folder `{0}` has not been compared with the other agents' yet; check that the group has quorum")]
+    NotCompared(Name),
+}
+
+impl FolderError {
+    /// Whether something other than the folder's directory is at its path.
+    pub(crate) const fn is_wrong_directory(&self) -> bool {
+        matches!(
+            self,
+            Self::Differs { .. }
+                | Self::Open(OpenFolderError::Replaced { .. } | OpenFolderError::NotMounted { .. })
+        )
+    }
+}
+
+impl Folders {
+    pub(crate) fn new(data_dir: &Path, group: Group) -> Self {
+        Self { registry: FolderRegistry::new(data_dir), group }
+    }
+
+    /// Checks that the folder can be opened and listed.
+    pub(crate) async fn probe(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
+        self.open(request).await?;
+        Ok(self.registry.probe(request.name, request.config, request.limit).await?)
+    }
+
+    /// Opens the folder for one request.
+    pub(crate) async fn open(&self, request: FolderRequest<'_>) -> Result<FolderHandler, FolderError> {
+        let FolderRequest { name, config, limit, .. } = request;
+        let folder = match self.registry.open(name, config, limit).await {
+            Ok(folder) if folder.identity.is_some() && folder.identity == self.own_claim(name) => folder,
+            Err(error @ OpenFolderError::Timeout(_)) => return Err(error.into()),
+            // The group must also know the record of a folder that is not mounted.
+            _ => {
+                Box::pin(self.synchronize(request)).await?;
+                self.registry.open(name, config, limit).await?
+            }
+        };
+        let identity = folder.identity.ok_or_else(|| FolderError::NotCompared(name.clone()))?;
+        self.compare_with_group(request, identity)?;
+        Ok(folder.handler)
+    }
+
+    /// Tells the group that this agent no longer has the folder `name`.
+    pub(crate) async fn withdraw(&self, name: &Name) {
+        // The next health check tries again.
+        let _ = self.publish(name, None).await;
+    }
+
+    /// Publishes the folder's record, or creates one if there is none.
+    async fn synchronize(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
+        let FolderRequest { name, config, limit, .. } = request;
+        let _guard = self.registry.lock_record(name, config, limit).await?;
+        let record = self.registry.load_record(name, config, limit).await?;
+        let published = self.publish(name, record.as_ref().map(FolderRecord::identity)).await;
+        // A recorded folder is served without quorum too.
+        if record.is_some() {
+            return Ok(());
+        }
+        published?;
+        self.adopt(request).await
+    }
+
+    /// Records the directory that is at the folder's path, unless the group serves another one.
+    async fn adopt(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
+        let FolderRequest { resource, name, config, limit } = request;
+        if self.registry.is_blank(name, config, limit).await? {
+            self.wait_for_other_claims(request).await;
+        }
+        let is_first = current_view(&self.group).state.expected_folder(resource).is_none();
+        let record = self.registry.identify(name, config, is_first && config.writable, limit).await?;
+        let identity = record.identity();
+        self.compare_with_group(request, identity)?;
+        self.publish(name, Some(identity)).await?;
+        // Another agent's claim may have been committed first.
+        self.compare_with_group(request, identity)?;
+        self.registry.store_record(name, config, record, limit).await?;
+        tracing::info!(folder = %name, path = %config.path.display(), "folder identity recorded");
+        Ok(())
+    }
+
+    /// All agents check a new resource at once, and a bare mount point must not win that race.
+    async fn wait_for_other_claims(&self, request: FolderRequest<'_>) {
+        let mut views = self.group.watch_view();
+        let decided = views.wait_for(|view| {
+            view.state.expected_folder(request.resource).is_some()
+                || !has_several_agents(&view.state, request.resource)
+        });
+        let _ = timeout(BLANK_FOLDER_DELAY.min(request.limit / 2), decided).await;
+    }
+
+    fn compare_with_group(
+        &self,
+        request: FolderRequest<'_>,
+        identity: FolderIdentity,
+    ) -> Result<(), FolderError> {
+        let view = current_view(&self.group);
+        if view.state.expected_folder(request.resource).is_none_or(|expected| expected == identity) {
+            return Ok(());
+        }
+        let agents = view.state.agents_with_expected_folder(request.resource).join(", ");
+        Err(FolderError::Differs { folder: request.name.clone(), agents })
+    }
+
+    fn own_claim(&self, name: &Name) -> Option<FolderIdentity> {
+        let view = current_view(&self.group);
+        view.state.claimed_folder(view.me, name)
+    }
+
+    /// Makes `identity` this agent's claim, and waits until its own copy of the state has that.
+    async fn publish(&self, name: &Name, identity: Option<FolderIdentity>) -> Result<(), FolderError> {
+        let view = current_view(&self.group);
+        // Until every member can read claims, each agent relies on its own record.
+        if self.own_claim(name) == identity || view.state.level < FeatureLevel::FOLDER_CLAIMS {
+            return Ok(());
+        }
+        let command = GroupCommand::ClaimFolder { member: view.me, folder: name.clone(), identity };
+        let mut views = self.group.watch_view();
+        let publishing = async {
+            self.group.propose(RequestId(rand::random()), command, CLAIM_TIMEOUT).await.ok()?.ok()?;
+            views.wait_for(|view| view.state.claimed_folder(view.me, name) == identity).await.ok().map(drop)
+        };
+        if view.quorum && timeout(CLAIM_TIMEOUT, publishing).await == Ok(Some(())) {
+            return Ok(());
+        }
+        Err(FolderError::NotCompared(name.clone()))
+    }
+}
+
+fn has_several_agents(state: &GroupState, resource: &Name) -> bool {
+    state.members.keys().filter(|id| state.selects(**id, resource)).nth(1).is_some()
+}

@@ -1,0 +1,132 @@
+//! Connects sessions to the folders and command sets that the agent's config file defines.
+//!
+//! Each one is an HTTP service inside the agent, reached through an in-memory stream instead of a port. A
+//! resource of type `folder` or `commands` refers to it by name. The group's config therefore controls who
+//! may call it, but never what is run or read.
+
+use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{DuplexStream, duplex},
+    sync::watch,
+};
+use warren_core::{config::LocalService, id::Name};
+use warren_exec::{CommandSet, Executor, NotRunnableError};
+use warren_files::FolderConfig;
+
+use crate::{
+    config::ReloadableConfig,
+    sessions::folders::{FolderError, FolderRequest, Folders},
+};
+
+/// Capacity of the in-memory stream in each direction, in bytes.
+const BUFFER_SIZE: usize = 256 << 10;
+
+/// The agent's folders and command sets. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalServices {
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    pub(crate) executor: Executor,
+    folders: Folders,
+}
+
+/// This agent cannot serve a folder or command set.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LocalServiceError {
+    #[error("command set `{0}` is not defined in this agent's config file")]
+    UnknownCommandSet(String),
+    #[error("folder `{0}` is not defined in this agent's config file")]
+    UnknownFolder(String),
+    #[error(transparent)]
+    Command(#[from] NotRunnableError),
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+}
+
+impl LocalServices {
+    pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>, folders: Folders) -> Self {
+        Self { config, executor: Executor::default(), folders }
+    }
+
+    /// Checks that this agent can serve `service`, without running a command.
+    pub(crate) async fn probe(
+        &self,
+        service: LocalService<'_>,
+        timeout: Duration,
+    ) -> Result<(), LocalServiceError> {
+        match service {
+            LocalService::Commands(name) => self.find_runnable_command_set(name).map(drop),
+            LocalService::Folder { name, resource } => {
+                let config = &self.find_folder_config(name).await?;
+                Ok(self.folders.probe(FolderRequest { resource, name, config, limit: timeout }).await?)
+            }
+        }
+    }
+
+    /// Opens an HTTP/1.1 connection to `service`.
+    pub(crate) async fn connect(
+        &self,
+        service: LocalService<'_>,
+        timeout: Duration,
+    ) -> Result<DuplexStream, LocalServiceError> {
+        match service {
+            LocalService::Commands(name) => {
+                let executor = self.executor.clone();
+                let set = Arc::new(self.find_runnable_command_set(name)?);
+                Ok(serve_in_memory(move |request| {
+                    let executor = executor.clone();
+                    let set = set.clone();
+                    async move { executor.handle(&set.0, &set.1, request).await }
+                }))
+            }
+            LocalService::Folder { name, resource } => {
+                let config = &self.find_folder_config(name).await?;
+                let handler =
+                    self.folders.open(FolderRequest { resource, name, config, limit: timeout }).await?;
+                let name: Arc<str> = name.as_str().into();
+                Ok(serve_in_memory(move |request| {
+                    let handler = handler.clone();
+                    let name = name.clone();
+                    async move { handler.handle(&name, request).await }
+                }))
+            }
+        }
+    }
+
+    fn find_runnable_command_set(&self, name: &str) -> Result<(Name, CommandSet), LocalServiceError> {
+        let config = self.config.borrow().clone();
+        let entry = config.commands.iter().find(|(key, _)| key.as_str() == name);
+        let (key, commands) = entry.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.to_owned()))?;
+        warren_exec::check_runnable(commands)?;
+        Ok((key.clone(), commands.clone()))
+    }
+
+    async fn find_folder_config(&self, name: &Name) -> Result<FolderConfig, LocalServiceError> {
+        let folder = self.config.borrow().folders.get(name).cloned();
+        if folder.is_none() {
+            self.folders.withdraw(name).await;
+        }
+        folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.to_string()))
+    }
+}
+
+/// Spawns an HTTP/1.1 server on an in-memory stream, and returns the client's end. The server stops when that
+/// is dropped.
+fn serve_in_memory<F, B>(handle: impl Fn(Request<Incoming>) -> F + Send + 'static) -> DuplexStream
+where
+    F: Future<Output = Response<B>> + Send + 'static,
+    B: hyper::body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+{
+    let (client_io, server_io) = duplex(BUFFER_SIZE);
+    let service = service_fn(move |request| {
+        let response = handle(request);
+        async move { Ok::<_, Infallible>(response.await) }
+    });
+    tokio::spawn(async move {
+        drop(http1::Builder::new().serve_connection(TokioIo::new(server_io), service).await)
+    });
+    client_io
+}

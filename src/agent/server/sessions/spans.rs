@@ -1,0 +1,272 @@
+//! Builds the agent's trace spans for a session and its dial.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, SystemTime},
+};
+
+use warren_core::{
+    net::destination::Target,
+    trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
+};
+use warren_tunnel::{
+    OpenRequest, OpenResult, ResetReason,
+    splice::{SpliceOutcome, SpliceReport},
+};
+
+/// The outcome of a session that the gateway abandoned before the target was reached.
+const CANCELED: &str = "cancelled";
+const CLOSED: &str = "closed";
+
+/// The trace context of a sampled session.
+#[derive(Debug)]
+pub(crate) struct SessionTrace {
+    tracer: Tracer,
+    request: OpenRequest,
+    /// The ID of the gateway's span for this session.
+    gateway_span: SpanId,
+    start: SystemTime,
+}
+
+/// The result and timing of a connection attempt.
+#[derive(Debug)]
+pub(crate) struct DialAttempt {
+    /// The target that was dialed, or `None` if the group has no resource with the requested name.
+    pub(crate) target: Option<Target>,
+    /// The address that was reached.
+    pub(crate) peer: Option<SocketAddr>,
+    pub(crate) result: OpenResult,
+    pub(crate) detail: String,
+    pub(crate) start: SystemTime,
+    pub(crate) duration: Duration,
+}
+
+/// A session's outcome and byte counts.
+#[derive(Debug, Clone, Default, serde::Serialize)]
+pub(crate) struct SessionSummary {
+    pub(crate) outcome: &'static str,
+    #[serde(rename = "message")]
+    pub(crate) detail: String,
+    bytes_to_target: u64,
+    bytes_to_caller: u64,
+}
+
+impl SessionTrace {
+    /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not sampled.
+    /// The result is boxed to keep unsampled sessions small.
+    pub(crate) fn new(
+        tracer: &Tracer,
+        request: &OpenRequest,
+        gateway: u64,
+        session: u64,
+    ) -> Option<Box<Self>> {
+        let trace = TraceId(request.trace);
+        tracer.is_sampled(trace).then(|| {
+            Box::new(Self {
+                tracer: tracer.clone(),
+                request: request.clone(),
+                gateway_span: SpanId::for_attempt(trace, gateway, session),
+                start: SystemTime::now(),
+            })
+        })
+    }
+
+    /// Exports the dial span immediately, since the session may stay open for days.
+    pub(crate) fn export_dial_span(&self, dial: &DialAttempt) {
+        self.tracer.emit(self.dial_span(dial));
+    }
+
+    pub(crate) fn export_session_span(&self, summary: &SessionSummary) {
+        self.tracer.emit(self.session_span(summary, SystemTime::now()));
+    }
+
+    fn session_span(&self, summary: &SessionSummary, now: SystemTime) -> Span {
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
+            ("warren.resource.name", self.request.name.as_str().into()),
+            ("warren.session.outcome", summary.outcome.into()),
+            ("warren.session.bytes_to_target", summary.bytes_to_target.into()),
+            ("warren.session.bytes_to_caller", summary.bytes_to_caller.into()),
+        ];
+        if let Ok(caller) = self.request.caller.parse::<SocketAddr>() {
+            attributes.push(("client.address", caller.ip().to_string().into()));
+            attributes.push(("client.port", u64::from(caller.port()).into()));
+        }
+        let is_success = !summary.is_failure();
+        let failure = add_error_attributes(is_success, summary.outcome, &summary.detail, &mut attributes);
+        Span {
+            trace: self.trace_id(),
+            id: self.gateway_span.server_span(self.trace_id()),
+            parent: Some(self.gateway_span),
+            name: "session",
+            kind: SpanSide::Server,
+            start: self.start,
+            // The clock may have been set back meanwhile.
+            end: now.max(self.start),
+            attributes,
+            failure,
+        }
+    }
+
+    fn dial_span(&self, dial: &DialAttempt) -> Span {
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
+            ("warren.resource.name", self.request.name.as_str().into()),
+            ("warren.result", dial.result.as_str().into()),
+        ];
+        if let Some(target) = &dial.target {
+            attributes.push(("server.address", target.host().into()));
+            attributes.push(("server.port", u64::from(target.port()).into()));
+        }
+        if let Some(peer) = dial.peer {
+            attributes.push(("network.peer.address", peer.ip().to_string().into()));
+            attributes.push(("network.peer.port", u64::from(peer.port()).into()));
+        }
+        let is_success = dial.result == OpenResult::Ok;
+        let failure = add_error_attributes(is_success, dial.result.as_str(), &dial.detail, &mut attributes);
+        let session = self.gateway_span.server_span(self.trace_id());
+        Span {
+            trace: self.trace_id(),
+            id: session.dial_span(self.trace_id()),
+            parent: Some(session),
+            name: "dial",
+            kind: SpanSide::Client,
+            start: dial.start,
+            end: dial.start + dial.duration,
+            attributes,
+            failure,
+        }
+    }
+
+    fn trace_id(&self) -> TraceId {
+        TraceId(self.request.trace)
+    }
+}
+
+impl SessionSummary {
+    /// Summarizes a session that was relayed to its end.
+    pub(crate) fn from_report(report: &SpliceReport) -> Self {
+        let (outcome, detail) = match &report.end {
+            SpliceOutcome::Finished => (CLOSED, String::new()),
+            SpliceOutcome::Session(reset) => (reset.reason.as_str(), reset.detail.clone()),
+            SpliceOutcome::Socket(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+                (OpenResult::Refused.as_str(), error.to_string())
+            }
+            SpliceOutcome::Socket(error) => (ResetReason::TargetReset.as_str(), error.to_string()),
+        };
+        Self { outcome, detail, bytes_to_target: report.to_socket, bytes_to_caller: report.from_socket }
+    }
+
+    /// Summarizes a session that was rejected.
+    pub(crate) fn rejected(result: OpenResult, detail: &str) -> Self {
+        Self { outcome: result.as_str(), detail: detail.to_owned(), ..Self::default() }
+    }
+
+    /// Summarizes a session that is still open.
+    pub(crate) fn in_progress(bytes_to_target: u64, bytes_to_caller: u64) -> Self {
+        Self { outcome: "open", bytes_to_target, bytes_to_caller, ..Self::default() }
+    }
+
+    /// Returns whether the session failed. A disconnect by the caller is not a failure.
+    pub(crate) fn is_failure(&self) -> bool {
+        ![CLOSED, CANCELED, ResetReason::CallerDisconnected.as_str()].contains(&self.outcome)
+    }
+
+    pub(crate) fn canceled() -> Self {
+        Self { outcome: CANCELED, ..Self::default() }
+    }
+}
+
+/// Adds `detail` and, on failure, `error.type` to `attributes`. Returns the span's error message.
+fn add_error_attributes(
+    is_success: bool,
+    error_type: &'static str,
+    detail: &str,
+    attributes: &mut Vec<(&'static str, AttributeValue)>,
+) -> Option<String> {
+    if !detail.is_empty() {
+        attributes.push(("warren.message", detail.into()));
+    }
+    (!is_success).then(|| {
+        attributes.push(("error.type", error_type.into()));
+        if detail.is_empty() { error_type.to_owned() } else { detail.to_owned() }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TRACE: TraceId = TraceId([7; 16]);
+
+    fn session_trace() -> SessionTrace {
+        SessionTrace {
+            tracer: Tracer::default(),
+            request: OpenRequest {
+                trace: TRACE.0,
+                caller: "10.1.2.3:4567".into(),
+                ..OpenRequest::resource("db")
+            },
+            gateway_span: SpanId::for_attempt(TRACE, 5, 42),
+            start: SystemTime::UNIX_EPOCH + Duration::from_secs(100),
+        }
+    }
+
+    fn attribute(span: &Span, key: &str) -> Option<AttributeValue> {
+        span.attributes.iter().find(|(name, _)| *name == key).map(|(_, value)| value.clone())
+    }
+
+    #[test]
+    fn dial_span_is_child_of_session_span() {
+        let session_trace = session_trace();
+        let dial = DialAttempt {
+            target: Some("db.corp:5432".parse().unwrap()),
+            peer: Some("10.9.9.9:5432".parse().unwrap()),
+            result: OpenResult::Ok,
+            detail: String::new(),
+            start: session_trace.start,
+            duration: Duration::from_millis(3),
+        };
+        let dial = session_trace.dial_span(&dial);
+        let summary = SessionSummary {
+            outcome: CLOSED,
+            bytes_to_target: 5,
+            bytes_to_caller: 9,
+            ..SessionSummary::default()
+        };
+        let session = session_trace.session_span(&summary, session_trace.start + Duration::from_secs(1));
+        assert_eq!(session.parent, Some(SpanId::for_attempt(TRACE, 5, 42)));
+        assert_eq!(dial.parent, Some(session.id));
+        assert_eq!(dial.end, session_trace.start + Duration::from_millis(3));
+        assert_eq!((session.failure.is_none(), dial.failure.is_none()), (true, true));
+        assert_eq!(attribute(&dial, "server.address"), Some("db.corp".into()));
+        assert_eq!(attribute(&dial, "network.peer.address"), Some("10.9.9.9".into()));
+        assert_eq!(attribute(&session, "client.address"), Some("10.1.2.3".into()));
+        assert_eq!(attribute(&session, "warren.session.bytes_to_caller"), Some(9_u64.into()));
+    }
+
+    #[test]
+    fn cancellation_and_caller_disconnect_are_not_span_errors() {
+        let session_trace = session_trace();
+        let failure =
+            |summary: SessionSummary| session_trace.session_span(&summary, session_trace.start).failure;
+        assert_eq!(failure(SessionSummary::canceled()), None);
+        assert_eq!(
+            failure(SessionSummary::rejected(OpenResult::Denied, "by the site")),
+            Some("by the site".into())
+        );
+        assert_eq!(
+            failure(SessionSummary { outcome: "tunnel_lost", ..SessionSummary::default() }),
+            Some("tunnel_lost".into())
+        );
+        assert_eq!(
+            failure(SessionSummary { outcome: "caller_disconnected", ..SessionSummary::default() }),
+            None
+        );
+    }
+
+    #[test]
+    fn span_never_ends_before_its_start() {
+        let session_trace = session_trace();
+        let span = session_trace.session_span(&SessionSummary::canceled(), SystemTime::UNIX_EPOCH);
+        assert_eq!(span.end, span.start);
+    }
+}

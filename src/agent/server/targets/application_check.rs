@@ -1,0 +1,113 @@
+//! Runs a resource's application health check against one of its targets.
+//!
+//! The gateway chooses the check, so a check connects as a session does, under the same egress and secret
+//! policies, and sends only what a caller of the resource could send.
+
+use std::time::Duration;
+
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::timeout,
+};
+use warren_core::config::{ApplicationCheck, Resource, ResourceKind, SendExpectCheck};
+
+use crate::targets::{
+    CheckFailure, ProxySource, TargetDialer,
+    applications::{ApplicationClient, check_plain_http},
+    logins::{LoginCaller, LoginClient, LoginFailure},
+};
+
+/// How much of a response is searched for the expected bytes.
+const MAX_RESPONSE_LEN: usize = 16 << 10;
+
+/// The clients through which a check reaches its target.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ApplicationChecker<'a> {
+    pub(crate) targets: &'a TargetDialer,
+    pub(crate) logins: &'a LoginClient,
+    pub(crate) applications: &'a ApplicationClient,
+}
+
+impl ApplicationChecker<'_> {
+    /// Runs `check` against the first target of `resource`. Connecting and waiting for the response can each take
+    /// `time_limit`.
+    pub(crate) async fn run(
+        self,
+        resource: &Resource,
+        check: &ApplicationCheck,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        let proxy_source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
+        match (&resource.kind, check) {
+            (ResourceKind::Http(target, http), ApplicationCheck::Http(check)) => {
+                self.applications.check_http(target, http, check, time_limit).await
+            }
+            (ResourceKind::Tcp(target), ApplicationCheck::Http(check)) => {
+                let socket = self.targets.dial_for_caller(target, proxy_source.as_ref(), time_limit).await?;
+                check_plain_http(socket, target, check, time_limit).await
+            }
+            (ResourceKind::Tcp(target), ApplicationCheck::SendExpect(check)) => {
+                let socket = self.targets.dial_for_caller(target, proxy_source.as_ref(), time_limit).await?;
+                let result = timeout(time_limit, send_and_expect(socket, check)).await;
+                let result = result.unwrap_or(Err(CheckFailure::Timeout(time_limit)));
+                result.map_err(|source| LoginFailure::Check { target: target.clone(), source })
+            }
+            (ResourceKind::Login(server), ApplicationCheck::Writable) => {
+                let caller = LoginCaller { name: String::new(), proxy_source, requires_writable: true };
+                self.logins.probe(server, caller, time_limit).await
+            }
+            // Validation rules this out.
+            (kind, _) => {
+                Err(LoginFailure::NotAvailable(format!("{kind} does not support this health check")))
+            }
+        }
+    }
+}
+
+async fn send_and_expect(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    check: &SendExpectCheck,
+) -> Result<(), CheckFailure> {
+    if let Some(send) = &check.send {
+        stream.write_all(send.as_bytes()).await?;
+    }
+    let mut response = vec![0; MAX_RESPONSE_LEN];
+    let mut length = 0;
+    while length < MAX_RESPONSE_LEN {
+        let count = stream.read(&mut response[length..]).await?;
+        if count == 0 {
+            break;
+        }
+        // A match can begin in an earlier read.
+        let start = length.saturating_sub(check.expect.as_bytes().len());
+        length += count;
+        if check.expect.is_in(&response[start..length]) {
+            return Ok(());
+        }
+    }
+    Err(CheckFailure::UnexpectedResponse)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{join, repeat};
+
+    use super::*;
+
+    async fn passes(response: impl AsyncRead + Unpin) -> bool {
+        let check = SendExpectCheck { send: "PING".parse().ok(), expect: "PONG".parse().unwrap() };
+        let mut sent = Vec::new();
+        let result = send_and_expect(join(response, &mut sent), &check).await;
+        assert_eq!(sent, b"PING");
+        result.is_ok()
+    }
+
+    #[tokio::test]
+    async fn expected_bytes_are_found_across_reads_within_the_limit() {
+        assert!(passes(b"+PON".chain(&b"G\r\n"[..])).await);
+        assert!(!passes(&b"-LOADING"[..]).await);
+        let after = |padding: usize| repeat(b' ').take(padding as u64).chain(&b"PONG"[..]);
+        assert!(passes(after(MAX_RESPONSE_LEN - 4)).await);
+        assert!(!passes(after(MAX_RESPONSE_LEN - 3)).await);
+    }
+}

@@ -1,0 +1,426 @@
+//! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the group,
+//! install configs, read logs and run health checks.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::{Semaphore, mpsc, watch},
+    time::{interval_at, sleep_until, timeout_at},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Request, Response, Status,
+    transport::{Server, server::Connected},
+};
+use warren_api::{
+    convert,
+    v1::{
+        self,
+        control_server::{Control, ControlServer},
+    },
+};
+use warren_core::{
+    group::{
+        signed_config::{ConfigUpdate, MAX_CONFIG_BYTES},
+        state::{AppliedProposal, GroupCommand, ProposalResult, RequestId},
+        view::GroupView,
+    },
+    id::{AgentId, Name},
+    status::{ConditionSet, host_usage::HostUsage},
+};
+use warren_group::{Group, ProposeError, TrustUpdate};
+use warren_tunnel::{Bundles, OpenResult};
+
+use crate::{
+    agent::log_buffer::LogBuffer,
+    audit_log::{AuditEntry, AuditLog},
+    config::ReloadableConfig,
+    identity::{AgentIdentity, enrollment_client::error_chain},
+    membership::{membership_task::current_view, revocation_proofs},
+    peers::PeerPaths,
+    system_usage,
+    targets::{
+        RemoteReports,
+        probes::{HealthReport, Prober, busy_targets_from_proto},
+    },
+    time::now_ms,
+    uplink::{gateway_list::GatewayList, tunnel_verified_flag::TunnelVerification},
+};
+
+/// Minimum interval between snapshots. Changes within it are coalesced, except for a new config.
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which a snapshot with a fresh self-report is sent even if nothing has changed.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for a proposal. It leaves ample time for a leader election.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(7);
+/// Maximum number of log lines in one response.
+const MAX_LOG_LINES: u32 = 1_000;
+/// Maximum number of concurrent on-demand health checks.
+const MAX_CONCURRENT_PROBES: usize = 16;
+
+/// The agent state that the Control services of all tunnels share. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct ControlContext {
+    pub(crate) group: Group,
+    identity: Arc<AgentIdentity>,
+    sessions: watch::Receiver<usize>,
+    usage: watch::Receiver<HostUsage>,
+    health: watch::Receiver<HealthReport>,
+    /// The number of agents that the group should have, as a gateway last reported it.
+    expected_agents: watch::Sender<u32>,
+    started_at: Instant,
+    /// The agent's current config, which provides the site key to report to gateways and the `remote_logs`
+    /// setting.
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    prober: Option<Prober>,
+    tunnels: Option<Bundles>,
+    probe_permits: Arc<Semaphore>,
+    log_buffer: Option<LogBuffer>,
+    audit_log: Option<AuditLog>,
+    conditions: watch::Receiver<ConditionSet>,
+    peer_paths: PeerPaths,
+    gateways: Option<GatewayList>,
+}
+
+impl ControlContext {
+    pub(crate) fn new(
+        group: Group,
+        identity: Arc<AgentIdentity>,
+        sessions: watch::Receiver<usize>,
+        usage: watch::Receiver<HostUsage>,
+        health: watch::Receiver<HealthReport>,
+    ) -> Self {
+        Self {
+            group,
+            identity,
+            sessions,
+            usage,
+            health,
+            expected_agents: watch::Sender::default(),
+            started_at: Instant::now(),
+            config: watch::channel(Arc::default()).1,
+            prober: None,
+            tunnels: None,
+            probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
+            log_buffer: None,
+            audit_log: None,
+            conditions: watch::channel(ConditionSet::default()).1,
+            peer_paths: PeerPaths::default(),
+            gateways: None,
+        }
+    }
+
+    /// Reports the agent's conditions to gateways.
+    pub(crate) fn with_conditions(self, conditions: watch::Receiver<ConditionSet>) -> Self {
+        Self { conditions, ..self }
+    }
+
+    /// Reports which peers the agent reaches through the relay.
+    pub(crate) fn with_peer_paths(self, peer_paths: PeerPaths) -> Self {
+        Self { peer_paths, ..self }
+    }
+
+    /// Passes on the URLs that gateways advertise, and reports those in use.
+    pub(crate) fn with_gateways(self, gateways: GatewayList) -> Self {
+        Self { gateways: Some(gateways), ..self }
+    }
+
+    /// Publishes the number of agents that gateways expect the group to have.
+    pub(crate) fn with_expected_agents(self, expected_agents: watch::Sender<u32>) -> Self {
+        Self { expected_agents, ..self }
+    }
+
+    /// Enables site key reporting, on-demand health checks and remote log access.
+    pub(crate) fn with_diagnostics(
+        self,
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+        prober: Prober,
+        log_buffer: LogBuffer,
+    ) -> Self {
+        Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
+    }
+
+    pub(crate) fn with_audit_log(self, audit_log: AuditLog) -> Self {
+        Self { audit_log: Some(audit_log), ..self }
+    }
+
+    fn record_request(&self, request: &'static str, resource: Option<Name>) {
+        if let Some(log) = &self.audit_log {
+            log.record(AuditEntry::GatewayRequest { request, resource });
+        }
+    }
+
+    /// Samples the tunnels' TCP statistics for each report, which also keeps their metrics current.
+    pub(crate) fn with_tcp_stats(self, tunnels: Bundles) -> Self {
+        Self { tunnels: Some(tunnels), ..self }
+    }
+
+    /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
+    /// `Watch`, because it has then carried data in both directions.
+    pub(crate) async fn serve<S>(self, session: S, verification: TunnelVerification)
+    where
+        S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
+        let other_agents = self.prober.as_ref().map(|prober| prober.targets.connections.remote_reports());
+        let service = ControlServer::new(ControlService { context: self, verification, other_agents })
+            .max_decoding_message_size(MAX_CONFIG_BYTES + (1 << 20));
+        // The server starts a task for each connection, and returns when there are no more connections.
+        let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
+        if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
+            tracing::debug!(error = error_chain(&error), "control session failed");
+        }
+    }
+
+    fn self_report(&self) -> v1::SelfReport {
+        let expires = self.identity.validity().ok();
+        let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
+        let site_key = self.config.borrow().secrets.site_key.as_ref().map(|key| key.public().to_string());
+        let mut report = v1::SelfReport {
+            resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
+            sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
+            uptime_s: self.started_at.elapsed().as_secs(),
+            certificate_expires_s: expires.unwrap_or_default().as_secs(),
+            site_key: site_key.unwrap_or_default(),
+            tcp_stats: convert::tcp_stats_to_proto(
+                self.tunnels.iter().flat_map(Bundles::sample_tcp_stats).collect(),
+            ),
+            platform: format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH),
+            relayed_peers: self.peer_paths.relayed_peers().iter().map(ToString::to_string).collect(),
+            gateway_urls: self
+                .gateways
+                .iter()
+                .flat_map(GatewayList::urls_in_use)
+                .map(|url| url.to_string())
+                .collect(),
+            time_ms: now_ms(),
+            bandwidth: self.config.borrow().bandwidth.to_optional_string(),
+            conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
+            ..Default::default()
+        };
+        convert::set_usage(&mut report, &self.usage.borrow());
+        report
+    }
+
+    /// Streams snapshots until the gateway disconnects or the group shuts down.
+    async fn stream_snapshots(mut self, snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>) {
+        let mut views = self.group.watch_view();
+        let mut urls = self
+            .gateways
+            .as_ref()
+            .map_or_else(|| watch::channel(Vec::new()).1, GatewayList::watch_urls_in_use);
+        let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
+        loop {
+            // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
+            let Ok(permit) = snapshots.reserve().await else { return };
+            let view: Arc<GroupView> = views.borrow_and_update().clone();
+            self.health.mark_unchanged();
+            self.config.mark_unchanged();
+            self.conditions.mark_unchanged();
+            let mut snapshot = convert::snapshot_to_proto(&view, self.self_report());
+            self.health.borrow().add_to_snapshot(&view, &mut snapshot);
+            permit.send(Ok(snapshot));
+            let revision = view.replicated_config.revision();
+            drop(view);
+            // Send the first change immediately, and coalesce the ones that follow closely.
+            let next = tokio::time::Instant::now() + MIN_SNAPSHOT_INTERVAL;
+            tokio::select! {
+                changed = views.changed() => match changed {
+                    Ok(()) => drop(timeout_at(next, views.wait_for(|view| view.replicated_config.revision() != revision)).await),
+                    Err(_) => return,
+                },
+                Ok(()) = self.health.changed() => sleep_until(next).await,
+                Ok(()) = self.config.changed() => sleep_until(next).await,
+                Ok(()) = self.conditions.changed() => sleep_until(next).await,
+                Ok(()) = urls.changed() => sleep_until(next).await,
+                _ = heartbeat.tick() => {}
+                () = snapshots.closed() => return,
+            }
+        }
+    }
+}
+
+/// The Control service of one tunnel.
+#[derive(Debug)]
+struct ControlService {
+    context: ControlContext,
+    verification: TunnelVerification,
+    /// What this gateway says about the other agents' sessions, until the control session ends.
+    other_agents: Option<RemoteReports>,
+}
+
+#[tonic::async_trait]
+impl Control for ControlService {
+    type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
+
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let (snapshots, receiver) = mpsc::channel(1);
+        tokio::spawn(self.context.clone().stream_snapshots(snapshots));
+        self.verification.mark_verified();
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn install_config(
+        &self,
+        request: Request<v1::InstallConfigRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        let v1::InstallConfigRequest { update, is_catch_up } = request.into_inner();
+        let update: ConfigUpdate =
+            serde_json::from_slice(&update).map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let head = update.head.clone();
+        let group = &self.context.group;
+        let result = if is_catch_up {
+            let applied = AppliedProposal { config: head.version, previous_revision: head.version.revision };
+            Ok(group.catch_up(&update).map(|()| applied))
+        } else {
+            group.propose(RequestId(rand::random()), GroupCommand::Install { update }, PROPOSE_TIMEOUT).await
+        };
+        tracing::info!(
+            revision = head.version.revision,
+            actor = head.author,
+            outcome = proposal_outcome_label(&result),
+            "processed a config from a gateway"
+        );
+        Ok(Response::new(to_propose_response(result)))
+    }
+
+    async fn export_config(
+        &self,
+        request: Request<v1::ExportConfigRequest>,
+    ) -> Result<Response<v1::ExportConfigResponse>, Status> {
+        let view = current_view(&self.context.group);
+        let wanted = convert::config_version_from_proto(request.get_ref().version);
+        let config = match view.replicated_config.version() == wanted {
+            true => &view.replicated_config,
+            false => &view.state.signed_config,
+        };
+        let config = serde_json::to_vec(config).map_err(|error| Status::internal(error_chain(&error)))?;
+        Ok(Response::new(v1::ExportConfigResponse { config: config.into() }))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        let removal = request
+            .get_ref()
+            .removal
+            .parse()
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        Ok(Response::new(to_propose_response(
+            self.context.group.remove_member(removal, PROPOSE_TIMEOUT).await,
+        )))
+    }
+
+    async fn update_trust(
+        &self,
+        request: Request<v1::UpdateTrustRequest>,
+    ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
+        self.context.expected_agents.send_replace(request.get_ref().expected_agents);
+        if let Some(gateways) = &self.context.gateways {
+            gateways.receive_advertisement(&request.get_ref().gateway_urls);
+        }
+        let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
+        updated.map_err(|error| Status::unavailable(error.to_string()))?;
+        let path = self.context.identity.revocations_path();
+        let received = request.into_inner().revocation_proofs;
+        let exchanged =
+            tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received)).await;
+        Ok(Response::new(v1::UpdateTrustResponse { revocation_proofs: exchanged.unwrap_or_default() }))
+    }
+
+    async fn update_busy_targets(
+        &self,
+        request: Request<v1::UpdateBusyTargetsRequest>,
+    ) -> Result<Response<v1::UpdateBusyTargetsResponse>, Status> {
+        if let Some(other_agents) = &self.other_agents {
+            other_agents.replace(busy_targets_from_proto(&request.get_ref().targets));
+        }
+        Ok(Response::new(v1::UpdateBusyTargetsResponse {}))
+    }
+
+    async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
+        let allowed = self.context.log_buffer.as_ref().filter(|_| self.context.config.borrow().remote_logs);
+        let Some(log_buffer) = allowed else {
+            return Err(Status::permission_denied(
+                "remote log access is disabled on this agent (`remote_logs: false`)",
+            ));
+        };
+        self.context.record_request("read_log", None);
+        let v1::LogRequest { after, limit, verbose } = *request.get_ref();
+        if verbose {
+            log_buffer.enable_verbose();
+        }
+        let (lines, last) = log_buffer.lines_after(after, limit.clamp(1, MAX_LOG_LINES) as usize);
+        Ok(Response::new(v1::LogResponse { lines, last }))
+    }
+
+    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+        let Some(prober) = &self.context.prober else {
+            return Err(Status::unimplemented("this agent does not support on-demand health checks"));
+        };
+        let Ok(_permit) = self.context.probe_permits.try_acquire() else {
+            return Err(Status::resource_exhausted("too many health checks are in progress on this agent"));
+        };
+        let name = request.get_ref().resource.parse::<Name>();
+        let name = name.map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        self.context.record_request("check_resource", Some(name.clone()));
+        let start = Instant::now();
+        let (result, detail) = match prober.probe_by_name(&name).await {
+            Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
+            Ok(failures) => {
+                let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
+                (OpenResult::Ok, format!("targets not in use: {}", messages.join("; ")))
+            }
+            Err(failure) => (failure.open_result(), failure.to_string()),
+        };
+        let duration_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
+        Ok(Response::new(v1::ProbeResponse { result: result.as_str().to_owned(), detail, duration_us }))
+    }
+}
+
+/// Converts a trust update. Malformed IDs and grants are skipped, so that the valid ones still take effect.
+fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
+    let parse_ids = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
+    TrustUpdate {
+        revoked: parse_ids(&request.revoked),
+        epoch: request.epoch,
+        voters: parse_ids(&request.voters).into_iter().collect(),
+        signers: request.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
+        signed_voters: request.signed_voters.parse().ok(),
+        grant: request.grant.parse().ok(),
+        committed_index: request.committed_index,
+    }
+}
+
+fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::ProposeResponse {
+    use v1::propose_response::Outcome;
+    let outcome = match result {
+        Ok(Ok(applied)) => Outcome::Applied(v1::Applied {
+            config: Some(convert::config_version_to_proto(applied.config)),
+            previous_revision: applied.previous_revision,
+        }),
+        Ok(Err(refusal)) => Outcome::Refused(v1::Refused {
+            reason: refusal.reason().to_owned(),
+            message: refusal.to_string(),
+        }),
+        Err(error) => {
+            Outcome::Failed(v1::Failed { reason: error.reason().to_owned(), message: error.to_string() })
+        }
+    };
+    v1::ProposeResponse { outcome: Some(outcome) }
+}
+
+fn proposal_outcome_label(result: &Result<ProposalResult, ProposeError>) -> &'static str {
+    match result {
+        Ok(Ok(_)) => "accepted",
+        Ok(Err(refusal)) => refusal.reason(),
+        Err(error) => error.reason(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

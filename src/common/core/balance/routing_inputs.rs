@@ -1,0 +1,38 @@
+//! What a gateway's control plane tells its data path.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use crate::{
+    group::{
+        epoch_grant::SignedGrant,
+        membership::{Members, VoterSet, VoterStatement},
+        signed::Signed,
+        signed_config::SignedConfig,
+        state::Revision,
+    },
+    id::{AgentId, Name},
+};
+
+/// The controller's decisions about one group.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoutingInputs {
+    pub config: Arc<SignedConfig>,
+    /// The latest revision that a majority of the voters has had.
+    pub installed_revision: Revision,
+    /// The resources that admit no caller, because a merge that is not committed yet will change their access.
+    pub suspended: BTreeSet<Name>,
+    /// The members to route to, and their epoch. A minority may have reported them.
+    pub members: Arc<Members>,
+    pub epoch: u64,
+    /// The agreed voters, without revoked ones.
+    pub voters: VoterSet,
+    /// The connected agents that may get sessions, if they are members, each with its latest arrival.
+    pub routable: BTreeMap<AgentId, u64>,
+    /// For every agent to keep.
+    pub signed_voters: Option<Signed<VoterStatement>>,
+    /// For its seed only.
+    pub grant: Option<SignedGrant>,
+}

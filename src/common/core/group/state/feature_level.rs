@@ -1,0 +1,262 @@
+//! Feature levels, which make rolling upgrades of a group safe.
+//!
+//! Members may run different versions. A group runs at the lowest level among them, and a command that needs
+//! a higher level is kept out of the log. The level is replicated, so all members raise it at the same log
+//! index, and it never decreases.
+//!
+//! Every addition to the log or snapshot format, and every change in how an entry is applied, needs a new
+//! level, an arm in [`GroupCommand::required_level`], and a row here:
+//!
+//! | level | adds |
+//! |---|---|
+//! | 0 | the base format |
+//! | 1 | tiers, the policy `sticky` |
+//! | 2 | nothing |
+//! | 3 | resources with `health_check`, `when_down` or `proxy_protocol` |
+//! | 4 | resources with `callers` |
+//! | 5 | resources with `postgres` or `mysql`, secrets |
+//! | 6 | resources of type `http`, `folder` or `commands` |
+//! | 7 | applications with `oauth` |
+//! | 8 | resources with `sqlserver` |
+//! | 9 | applications with `ntlm` |
+//! | 10 | applications with `client_certificate` |
+//! | 12 | application health checks, and password results in health records |
+//! | 13 | folder claims |
+//! | 14 | resources with `max_session_age` |
+//!
+//! A new login protocol declares its level in [`LoginProtocol::info`] instead.
+//!
+//! Fields with default values are not serialized, because a version that does not know a field rejects the
+//! whole entry.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::GroupCommand;
+use crate::{
+    config::{LoginProtocol, Policy, Resource, ResourceKind},
+    group::signed_config::Setting,
+};
+
+/// The feature level of a binary or a group. Deserializing a level above [`Self::NEWEST`] fails.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "u32")]
+pub struct FeatureLevel(u32);
+
+impl FeatureLevel {
+    /// The level of a new group, which every version supports.
+    pub const OLDEST: Self = Self(0);
+    pub(super) const TIERS: Self = Self(1);
+    pub(super) const OPTIONS: Self = Self(3);
+    pub(super) const CALLERS: Self = Self(4);
+    pub(super) const LOGINS: Self = Self(5);
+    pub(super) const HTTP: Self = Self(6);
+    pub(super) const OAUTH: Self = Self(7);
+    pub(super) const NTLM: Self = Self(9);
+    pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
+    pub const APPLICATION_CHECKS: Self = Self(12);
+    pub const FOLDER_CLAIMS: Self = Self(13);
+    pub(super) const SESSION_AGE: Self = Self(14);
+    /// The highest feature level that this binary supports, including the levels of the login protocols.
+    pub const NEWEST: Self = {
+        let mut newest = Self::SESSION_AGE.0;
+        let mut index = 0;
+        while index < LoginProtocol::ALL.len() {
+            let level = LoginProtocol::ALL[index].info().feature_level;
+            if level > newest {
+                newest = level;
+            }
+            index += 1;
+        }
+        Self(newest)
+    };
+
+    /// Converts a level that a peer reports, capping it at this binary's level.
+    pub fn capped_to_newest(reported: u32) -> Self {
+        Self(reported).min(Self::NEWEST)
+    }
+
+    pub const fn number(self) -> u32 {
+        self.0
+    }
+
+    pub(super) fn is_oldest(&self) -> bool {
+        *self == Self::OLDEST
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error(
+    "feature level {reported} requires a newer version of Warren; this version supports up to level {}",
+    FeatureLevel::NEWEST
+)]
+pub struct FeatureLevelError {
+    reported: u32,
+}
+
+impl TryFrom<u32> for FeatureLevel {
+    type Error = FeatureLevelError;
+
+    fn try_from(reported: u32) -> Result<Self, FeatureLevelError> {
+        if reported <= Self::NEWEST.0 { Ok(Self(reported)) } else { Err(FeatureLevelError { reported }) }
+    }
+}
+
+impl GroupCommand {
+    /// The level that every member must support before this command may enter the log.
+    pub fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::Level { level } => *level,
+            Self::Install { update } => {
+                update.entries.iter().map(|entry| entry.setting.required_level()).max().unwrap_or_default()
+            }
+            Self::Health { changes } if changes.iter().any(|change| change.password.is_some()) => {
+                FeatureLevel::APPLICATION_CHECKS
+            }
+            Self::ClaimFolder { .. } => FeatureLevel::FOLDER_CLAIMS,
+            Self::Join { .. }
+            | Self::Declare { .. }
+            | Self::Pause { .. }
+            | Self::Leave { .. }
+            | Self::Health { .. } => FeatureLevel::OLDEST,
+        }
+    }
+}
+
+impl Setting {
+    /// The level that every member must support before this setting may be installed.
+    pub fn required_level(&self) -> FeatureLevel {
+        let of = |resource: &Resource| match &resource.kind {
+            _ if resource.max_session_age.is_some() => FeatureLevel::SESSION_AGE,
+            _ if resource.application_check.is_some() => FeatureLevel::APPLICATION_CHECKS,
+            ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
+                FeatureLevel::CLIENT_CERTIFICATE
+            }
+            ResourceKind::Http(_, http) if http.has_ntlm() => FeatureLevel::NTLM,
+            ResourceKind::Http(_, http) if http.has_oauth() => FeatureLevel::OAUTH,
+            ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
+                FeatureLevel::HTTP
+            }
+            ResourceKind::Login(server) => FeatureLevel(server.protocol.info().feature_level),
+            ResourceKind::Tcp(_) if !resource.callers.is_auto() => FeatureLevel::CALLERS,
+            ResourceKind::Tcp(_) if resource.uses_level_3_options() => FeatureLevel::OPTIONS,
+            ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => FeatureLevel::TIERS,
+            ResourceKind::Tcp(_) => FeatureLevel::OLDEST,
+        };
+        match self {
+            Self::Resource(_, Some(known)) => of(&known.resource),
+            Self::Secret(..) => FeatureLevel::LOGINS,
+            Self::Agent(_, settings) if settings.tier > 0 => FeatureLevel::TIERS,
+            Self::Resource(_, None) | Self::Agent(..) | Self::Destinations(_) | Self::Bandwidth(_) => {
+                FeatureLevel::OLDEST
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{
+        group::{
+            signed_config::{MemberSettings, SignedConfig, testing},
+            state::{GroupState, Proposal, RequestId},
+        },
+        id::AgentId,
+    };
+
+    fn command(json: Value) -> Result<GroupCommand, serde_json::Error> {
+        serde_json::from_value(json)
+    }
+
+    #[test]
+    fn each_command_requires_the_level_that_introduced_it() {
+        let of = |setting: Setting| {
+            let update = testing::update(&SignedConfig::default(), vec![setting]).unwrap();
+            GroupCommand::Install { update }.required_level().number()
+        };
+        let agent = |settings| Setting::Agent(AgentId::from_random(1), settings);
+        assert_eq!(of(agent(MemberSettings { weight: 5, ..Default::default() })), 0);
+        assert_eq!(of(agent(MemberSettings { tier: 1, ..Default::default() })), 1);
+        assert_eq!(command(json!({ "level": { "level": 1 } })).unwrap().required_level().number(), 1);
+        let put = |key: &str, value: Value| {
+            let mut resource = json!({ "target": "db:1" });
+            resource[key] = value;
+            of(testing::resource("db".parse().unwrap(), serde_json::from_value(resource).unwrap()))
+        };
+        assert_eq!(put("policy", "p2c".into()), 0);
+        assert_eq!(put("policy", "sticky".into()), 1);
+        assert_eq!(put("health_check", json!({ "disabled": true })), 3);
+        assert_eq!(put("when_down", "accept".into()), 3);
+        assert_eq!(put("proxy_protocol", true.into()), 3);
+        assert_eq!(put("callers", "token".into()), 4);
+        let login = json!({ "user": "app", "password": { "secret": "db" } });
+        assert_eq!(put("postgres", login.clone()), 5);
+        assert_eq!(put("mysql", login.clone()), 5);
+        assert_eq!(put("sqlserver", login), 8);
+        assert_eq!(put("http", json!({})), 6);
+        let oauth =
+            json!({ "token_url": "https://l/t", "client_id": "a", "client_secret": { "secret": "b" } });
+        assert_eq!(put("http", json!({ "auth": { "oauth": oauth } })), 7);
+        let ntlm = json!({ "user": "a", "password": { "secret": "b" } });
+        assert_eq!(put("http", json!({ "auth": { "ntlm": ntlm } })), 9);
+        let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
+        assert_eq!(put("http", mtls), 10);
+        assert_eq!(put("health_check", json!({ "path": "/" })), 12);
+        let login = json!({ "user": "app", "password": { "secret": "db" } });
+        let aged = json!({ "target": "db:1", "postgres": login, "max_session_age": "1h" });
+        assert_eq!(of(testing::resource("db".parse().unwrap(), serde_json::from_value(aged).unwrap())), 14);
+    }
+
+    #[test]
+    fn data_from_a_newer_version_is_rejected() {
+        let newest = FeatureLevel::NEWEST;
+        let next = FeatureLevel::NEWEST.0 + 1;
+        let newer = command(json!({ "level": { "level": next } })).unwrap_err().to_string();
+        let expected = format!(
+            "level {next} requires a newer version of Warren; this version supports up to level {newest}"
+        );
+        assert!(newer.contains(&expected), "{newer}");
+        let unknown = command(json!({ "colour": { "member": "agt-0000000001" } })).unwrap_err();
+        assert!(unknown.is_data());
+        let leave = json!({ "leave": { "member": "agt-0000000001", "until": 1 } });
+        assert!(command(leave).unwrap_err().is_data(), "a field that is skipped would be lost here alone");
+
+        let mut state = serde_json::to_value(GroupState::default()).unwrap();
+        state["zones"] = json!([]);
+        assert!(serde_json::from_value::<GroupState>(state).unwrap_err().is_data());
+    }
+
+    /// A binary at level 0 can read only these fields.
+    #[test]
+    fn level_0_state_serializes_no_newer_fields() {
+        let mut state = GroupState::default();
+        let join = json!({ "join": { "member": "agt-0000000001", "name": "a", "peer_address": "a:1", "version": "1" } });
+        state.apply(&Proposal { request: RequestId(1), at_ms: 1, command: command(join).unwrap() }).unwrap();
+        testing::install(
+            &mut state,
+            vec![testing::resource("db".parse().unwrap(), Resource::new("db:1".parse().unwrap()))],
+        );
+        let written = serde_json::to_value(&state).unwrap();
+        let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
+        assert_eq!(
+            keys(&written),
+            ["members", "recent_changes", "requests", "resource_health", "signed_config"]
+        );
+        let member = ["declared_at", "health", "name", "peer_address", "version"];
+        assert_eq!(keys(&written["members"]["agt-0000000001"]), member);
+        let entry: Value =
+            serde_json::from_str(written["signed_config"]["entries"][0].as_str().unwrap()).unwrap();
+        assert_eq!(keys(&entry["setting"]["resource"][1]["resource"]), ["policy", "target", "type"]);
+    }
+}

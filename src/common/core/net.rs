@@ -1,0 +1,7 @@
+//! Network addresses and names, and the rules that apply to them.
+
+pub mod destination;
+pub mod resource_hostname;
+pub mod tcp_stats;
+mod tls_verifier_macro;
+pub mod trusted_proxies;

@@ -1,0 +1,93 @@
+//! Parses and plans config documents away from the threads that carry traffic.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Mutex as AsyncMutex, Semaphore},
+    time::timeout,
+};
+use tonic::Code;
+use warren_core::{id::Tenant, limits::weak_map::WeakMap};
+use warren_net::sampled;
+use warren_store::Scope;
+
+use crate::{error::Problem, limits::request_account::run_blocking};
+
+/// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
+const WORKERS: usize = 2;
+/// How long a document waits for a worker.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A bounded pool in which each customer has at most one document in progress. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct DocumentWorkers {
+    workers: Arc<Semaphore>,
+    /// The queue of each tenant that has a document waiting or in progress.
+    queues: Arc<Mutex<WeakMap<Option<Tenant>, AsyncMutex<()>>>>,
+}
+
+impl DocumentWorkers {
+    pub(crate) fn new() -> Self {
+        Self { workers: Arc::new(Semaphore::new(WORKERS)), queues: Arc::default() }
+    }
+
+    /// Runs `work` for a user with this `scope` on a blocking thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no worker becomes available in time, or if `work` panics.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        scope: &Scope,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let queue = self.queues.lock().get_or_insert(scope.tenant(), AsyncMutex::default());
+        let acquire = async { (queue.lock_owned().await, self.workers.clone().acquire_owned().await) };
+        let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
+            sampled!(warn, scope = scope.label(), "config document timed out waiting for a worker");
+            let message = "too many config documents are being processed; try again";
+            return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+        };
+        // The thread keeps the permits, because it continues if the client disconnects.
+        let result = run_blocking(move || {
+            let _permits = permits;
+            work()
+        });
+        result.await.map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use warren_store::CustomerRef;
+
+    use super::*;
+    use warren_core::id::CustomerId;
+
+    fn customer(number: u64) -> Scope {
+        Scope::Customer(CustomerRef { id: CustomerId::from_random(number), name: "acme".parse().unwrap() })
+    }
+
+    /// The runtime has one thread, so this also shows that the work does not run on it.
+    #[tokio::test]
+    async fn documents_of_one_customer_do_not_delay_another() {
+        let workers = DocumentWorkers::new();
+        let (release, released) = mpsc::channel::<()>();
+        let released = Arc::new(Mutex::new(released));
+        let slow = customer(1);
+        let other = customer(2);
+        let blocked = (0..2 * WORKERS).map(|_| {
+            let released = released.clone();
+            workers.run(&slow, move || released.lock().recv().is_err())
+        });
+        let unblock = async {
+            assert_eq!(workers.run(&other, || 7).await, Ok(7));
+            drop(release);
+        };
+        let (results, ()) = tokio::join!(biased; futures_util::future::join_all(blocked), unblock);
+        assert_eq!(results, vec![Ok(true); 2 * WORKERS]);
+    }
+}

@@ -1,0 +1,66 @@
+//! Follows a request through the tasks and threads that work on it, and charges their CPU time to its tenant.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Instant,
+};
+
+use tokio::task::{JoinError, spawn_blocking};
+use warren_proxy::cpu_time::thread_cpu_time;
+
+use crate::limits::api_quotas::ApiPermit;
+
+tokio::task_local! {
+    static ACCOUNT: RequestAccount;
+}
+
+/// Has no permit before the request is authenticated, or if its user has global scope. The request counts as in
+/// progress until the last clone is dropped, which may be after its client has left.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RequestAccount(Arc<OnceLock<ApiPermit>>);
+
+impl RequestAccount {
+    /// Returns the account of the request that this task works on.
+    pub(crate) fn current() -> Option<Self> {
+        ACCOUNT.try_with(Self::clone).ok()
+    }
+
+    pub(crate) fn has_permit(&self) -> bool {
+        self.0.get().is_some()
+    }
+
+    pub(crate) fn set_permit(&self, permit: ApiPermit) {
+        self.0.get_or_init(|| permit);
+    }
+
+    /// Runs `work` as part of this request, and charges its CPU time.
+    pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        let before = thread_cpu_time();
+        let result = ACCOUNT.sync_scope(self.clone(), work);
+        if let Some(permit) = self.0.get() {
+            permit.charge_cpu(thread_cpu_time().saturating_sub(before), Instant::now());
+        }
+        result
+    }
+}
+
+/// Runs `work` for the current request on a blocking thread. A tenant's requests take turns, so that it cannot occupy
+/// every CPU.
+///
+/// # Errors
+///
+/// Fails if `work` panics, or if the gateway stops first.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let account = RequestAccount::current().unwrap_or_default();
+    let turn = match account.0.get() {
+        Some(permit) => Some(permit.wait_for_blocking_turn().await),
+        None => None,
+    };
+    spawn_blocking(move || {
+        let _turn = turn;
+        account.run(work)
+    })
+    .await
+}

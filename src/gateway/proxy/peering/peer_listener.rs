@@ -1,0 +1,346 @@
+//! Accepts tunnels from peer gateways, and serves the sessions and admin API requests that they forward.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use axum::{
+    Router,
+    body::Body,
+    http::{Request, Response, StatusCode},
+};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::{sync::Semaphore, time::timeout};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{debug, info};
+use warren_core::id::GatewayId;
+use warren_identity::GatewayIdentity;
+use warren_store::{Store, StoreError, with_cached_reads};
+use warren_tunnel::{
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
+    TunnelRole,
+    accept_websocket::{self, PendingUpgrade, UpgradeError},
+    echo::serve_echo,
+    websocket::WebSocketSide,
+};
+
+use crate::{
+    client::error_response::text_response,
+    dispatch::{CANCEL_LOOKUP, Dispatcher},
+    metrics::{RejectionReason, count_rejection},
+    peer_relay::PeerRelay,
+    peering::{
+        ForwardedName, PeerGateways, TAKE_OVER, forwarded_api,
+        port_sync::{LEASE_LIST, PORT_SYNC},
+        revocation_relay::{self, REVOCATION_LIST},
+    },
+    registry::Registry,
+    tunnels::handshake_drain,
+};
+
+/// Maximum number of concurrent tunnels from peer gateways.
+const MAX_TUNNELS: usize = 64;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a peer gateway's tunnel request was rejected.
+#[derive(Debug, Error)]
+enum PeerTunnelRejection {
+    #[error("gateway is shutting down")]
+    Stopping,
+    #[error("another process is using this gateway's ID; give each gateway its own data directory")]
+    OwnId,
+    #[error(
+        "the certificate of gateway {0} has expired or is not yet valid; check the clocks on both gateways"
+    )]
+    Expired(GatewayId),
+    #[error("gateway {0} is not registered in this store")]
+    Unknown(GatewayId),
+    #[error("the gateway's store is unavailable")]
+    Store(#[source] StoreError),
+    #[error("the gateway has reached its limit of tunnels from peer gateways")]
+    TunnelLimit,
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeError),
+}
+
+/// Serves the inbound tunnels of peer gateways. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct PeerListener {
+    inner: Arc<PeerListenerInner>,
+}
+
+#[derive(Debug)]
+struct PeerListenerInner {
+    own: GatewayId,
+    store: Store,
+    /// The peers that the store has confirmed.
+    confirmed_peers: Mutex<BTreeSet<GatewayId>>,
+    registry: Registry,
+    dispatcher: Dispatcher,
+    relay: PeerRelay,
+    bundles: Bundles,
+    connections: AtomicU64,
+    tunnels: Mutex<BTreeMap<u64, TunnelHandle>>,
+    tunnel_permits: Arc<Semaphore>,
+    tasks: TaskTracker,
+    draining: CancellationToken,
+}
+
+impl PeerListener {
+    pub fn new(
+        store: Store,
+        registry: Registry,
+        dispatcher: Dispatcher,
+        own: GatewayId,
+        tunnel_config: Config,
+        budget: Budget,
+        draining: CancellationToken,
+    ) -> Self {
+        Self {
+            inner: Arc::new(PeerListenerInner {
+                own,
+                // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
+                relay: PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default()),
+                store,
+                confirmed_peers: Mutex::default(),
+                registry,
+                dispatcher,
+                bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, tunnel_config, budget),
+                connections: AtomicU64::new(0),
+                tunnels: Mutex::default(),
+                tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
+                tasks: TaskTracker::new(),
+                draining,
+            }),
+        }
+    }
+
+    /// Handles a tunnel request from a peer whose certificate TLS has verified. On success, responds with 101
+    /// and spawns a task for the tunnel. `api` serves forwarded API requests.
+    pub(crate) async fn handle_upgrade<B>(
+        &self,
+        request: &mut Request<B>,
+        identity: &GatewayIdentity,
+        api: Router,
+    ) -> Response<Body> {
+        self.accept_tunnel(request, identity, api).await.unwrap_or_else(|rejection| {
+            let reason = rejection.metric_reason();
+            count_rejection(reason);
+            debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
+            text_response(rejection.status(), reason.as_str(), &rejection.to_string())
+        })
+    }
+
+    async fn accept_tunnel<B>(
+        &self,
+        request: &mut Request<B>,
+        identity: &GatewayIdentity,
+        api: Router,
+    ) -> Result<Response<Body>, PeerTunnelRejection> {
+        if self.inner.is_stopping() {
+            return Err(PeerTunnelRejection::Stopping);
+        }
+        self.inner.authorize_peer(identity).await?;
+        let permit = self.inner.tunnel_permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| PeerTunnelRejection::TunnelLimit)?;
+        let (response, upgrading) = accept_websocket::upgrade(request)?;
+        let inner = self.inner.clone();
+        let gateway = identity.gateway;
+        self.inner.tasks.spawn(async move {
+            inner.serve_tunnel(upgrading, gateway, &api).await;
+            drop(permit);
+        });
+        Ok(response)
+    }
+
+    pub(crate) fn own_id(&self) -> GatewayId {
+        self.inner.own
+    }
+
+    pub(crate) fn own_generation(&self) -> u32 {
+        self.inner.registry.generation().number
+    }
+
+    /// Tells the peers to dial this process's successor, and admits that process as a peer.
+    pub fn announce_handover(&self) {
+        self.inner.bundles.announce_handover();
+    }
+
+    pub(crate) fn peer_gateways(&self) -> PeerGateways {
+        self.inner.dispatcher.peers().clone()
+    }
+
+    /// Whether this peer may speak for the client of a tunnel that it forwards.
+    pub(crate) async fn is_authorized(&self, identity: &GatewayIdentity) -> bool {
+        self.inner.authorize_peer(identity).await.is_ok()
+    }
+
+    /// For tests: checks whether the peer gateway is authorized. The error is the rejection's metric label.
+    #[cfg(test)]
+    async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
+        self.inner.authorize_peer(identity).await.map_err(|rejection| rejection.metric_reason().as_str())
+    }
+
+    /// For tests: accepts sessions on a tunnel that the test has set up.
+    #[cfg(test)]
+    async fn accept_sessions(&self, tunnel: &TunnelHandle, api: &Router) {
+        self.inner.accept_sessions(tunnel, api).await;
+    }
+
+    /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to be reset.
+    pub async fn drain(&self, deadline: Duration) -> usize {
+        handshake_drain::drain_tunnels(&self.inner.bundles, &self.tunnels(), deadline).await
+    }
+
+    /// Closes every tunnel, and waits briefly for the peers to be notified.
+    pub async fn close(&self) {
+        handshake_drain::close_tunnels(&self.tunnels());
+        self.inner.tasks.close();
+        drop(timeout(CLOSE_TIMEOUT, self.inner.tasks.wait()).await);
+    }
+
+    fn tunnels(&self) -> Vec<TunnelHandle> {
+        self.inner.tunnels.lock().values().cloned().collect()
+    }
+}
+
+impl PeerListenerInner {
+    /// A process that has handed over still accepts the tunnels on which its sessions resume.
+    fn is_stopping(&self) -> bool {
+        self.draining.is_cancelled() && !self.bundles.has_handed_over()
+    }
+
+    /// Checks that the peer is registered in the store, since a certificate can outlive its gateway. While
+    /// the store is unavailable, previously admitted peers are accepted, so that forwarding survives a
+    /// reconnect.
+    async fn authorize_peer(&self, identity: &GatewayIdentity) -> Result<(), PeerTunnelRejection> {
+        let GatewayIdentity { gateway, validity } = *identity;
+        if gateway == self.own {
+            return if self.bundles.has_handed_over() { Ok(()) } else { Err(PeerTunnelRejection::OwnId) };
+        }
+        if !validity.contains(SystemTime::now()) {
+            return Err(PeerTunnelRejection::Expired(gateway));
+        }
+        let known = || self.confirmed_peers.lock();
+        match with_cached_reads(self.store.gateways().list()).await {
+            Ok(all) if all.iter().any(|record| record.id == gateway) => {
+                let mut known = known();
+                known.retain(|known| all.iter().any(|record| record.id == *known));
+                known.insert(gateway);
+                Ok(())
+            }
+            Ok(_) => {
+                known().remove(&gateway);
+                Err(PeerTunnelRejection::Unknown(gateway))
+            }
+            Err(StoreError::Unavailable { .. } | StoreError::Database { .. })
+                if known().contains(&gateway) =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(PeerTunnelRejection::Store(error)),
+        }
+    }
+
+    async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
+        let connection_seq = self.connections.fetch_add(1, Relaxed) + 1;
+        let hello = Hello {
+            gateway_id: self.own.number(),
+            ..Hello::for_generation(self.registry.generation(), connection_seq, 0)
+        };
+        let negotiated = match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
+            Ok(negotiated) => negotiated,
+            Err(error) => {
+                return debug!(%gateway, error = &error as &dyn Error, "tunnel handshake with peer gateway failed");
+            }
+        };
+        let (handle, driver) = self.bundles.join(gateway.number(), negotiated);
+        let driver_task = self.tasks.spawn(driver.into_task());
+        self.tunnels.lock().insert(connection_seq, handle.clone());
+        if self.is_stopping() {
+            // The drain may have missed this tunnel.
+            handle.close(CloseReason::Shutdown, "gateway is shutting down");
+        }
+        info!(%gateway, "tunnel from peer gateway established");
+        self.accept_sessions(&handle, api).await;
+        self.tunnels.lock().remove(&connection_seq);
+        let closed = handle.closed().await;
+        info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
+        drop(driver_task.await);
+    }
+
+    /// Accepts sessions until the tunnel closes.
+    async fn accept_sessions(&self, tunnel: &TunnelHandle, api: &Router) {
+        // If the handshake failed, no session arrives and the ID is unused.
+        let from = tunnel.ready().await.map_or(0, |hello| hello.gateway_id);
+        while let Some(incoming) = tunnel.accept().await {
+            self.dispatch_session(incoming, from, api);
+        }
+    }
+
+    fn dispatch_session(&self, incoming: IncomingSession, from: u64, api: &Router) {
+        match incoming.request().kind {
+            SessionKind::Echo => drop(self.tasks.spawn(async move { serve_echo(incoming.accept()).await })),
+            SessionKind::Control if incoming.request().name == CANCEL_LOOKUP => {
+                self.tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
+            }
+            SessionKind::Control if incoming.request().name == PORT_SYNC => {
+                self.tasks.spawn(self.dispatcher.peers().clone().serve_port_sync(incoming));
+            }
+            SessionKind::Control if incoming.request().name == LEASE_LIST => {
+                self.tasks.spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
+            }
+            SessionKind::Control if incoming.request().name == REVOCATION_LIST => {
+                self.tasks.spawn(revocation_relay::serve(incoming, self.store.clone()));
+            }
+            SessionKind::Control if incoming.request().name == TAKE_OVER => {
+                self.tasks.spawn(self.dispatcher.peers().clone().serve_take_over(incoming));
+            }
+            SessionKind::Control => {
+                drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))
+            }
+            SessionKind::Relay => drop(self.tasks.spawn(self.relay.clone().serve_forwarded(incoming))),
+            SessionKind::Resource => {
+                let Some(name) = ForwardedName::parse(&incoming.request().name) else {
+                    return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
+                };
+                if !self.registry.can_serve_locally(name.key.group) {
+                    return incoming
+                        .reject(OpenResult::Busy, "no agents in the group are connected to that gateway");
+                }
+                self.dispatcher.spawn_forwarded_session(incoming, name, from);
+            }
+        }
+    }
+}
+
+impl PeerTunnelRejection {
+    const fn metric_reason(&self) -> RejectionReason {
+        match self {
+            Self::Stopping => RejectionReason::Stopping,
+            Self::OwnId | Self::Unknown(_) => RejectionReason::UnknownGateway,
+            Self::Expired(_) => RejectionReason::Identity("cert_expired"),
+            Self::Store(_) => RejectionReason::StoreUnavailable,
+            Self::TunnelLimit => RejectionReason::TunnelLimit,
+            Self::Upgrade(_) => RejectionReason::InvalidUpgrade,
+        }
+    }
+
+    const fn status(&self) -> StatusCode {
+        match self {
+            Self::OwnId | Self::Expired(_) | Self::Unknown(_) => StatusCode::FORBIDDEN,
+            Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Upgrade(_) => StatusCode::BAD_REQUEST,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,72 @@
+//! Leaves signed proofs of revocations with a group's agents, and relearns those that the store has
+//! forgotten.
+
+use std::{cmp::Reverse, collections::BTreeMap, error::Error};
+
+use bytes::Bytes;
+use tracing::warn;
+use warren_core::id::{AgentId, GroupId, Name};
+use warren_identity::revocation_proof::claimed_agent;
+use warren_store::{AgentRecord, ForgottenAgent, Result, Store, clock::now_s};
+use warren_tunnel::CloseReason;
+
+use super::member_trust_update::{MAX_REVOKED, is_permanently_listed};
+use crate::{
+    registry::Registry,
+    tunnels::clone_detection::{IdentityEvent, IdentityTracker},
+};
+
+/// Signs the latest revocations among `revoked`. Reuses the `earlier` result, because anyone with a
+/// registration token can cause revocations, and each one updates every tunnel of the group.
+pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord], earlier: &[Bytes]) -> Vec<Bytes> {
+    let Some(key) = registry.revocation_signer() else { return Vec::new() };
+    let mut listed: Vec<_> = revoked.iter().filter(|agent| is_permanently_listed(agent)).collect();
+    listed.sort_by_key(|agent| Reverse(agent.revoked_s()));
+    let earlier: BTreeMap<AgentId, &Bytes> =
+        earlier.iter().filter_map(|proof| Some((claimed_agent(proof)?, proof))).collect();
+    let proofs = listed.iter().take(MAX_REVOKED).map(|agent| match earlier.get(&agent.id) {
+        Some(proof) => Bytes::clone(proof),
+        None => key.sign_revocation(agent.group, agent.id).into(),
+    });
+    proofs.collect()
+}
+
+/// Revokes the agents that the proofs from an agent of `group` name. Stops at the first invalid proof.
+pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, proofs: &[Bytes]) {
+    for proof in proofs.iter().take(MAX_REVOKED) {
+        if claimed_agent(proof).is_some_and(|agent| registry.is_revoked(agent)) {
+            continue;
+        }
+        let Some(agent) = registry.revocation_signer().and_then(|key| key.verify_revocation(group, proof))
+        else {
+            return warn!(%group, "agent sent an invalid proof of revocation");
+        };
+        let saved = save_revocation(store, group, agent).await;
+        registry.disconnect_agent(group, agent, CloseReason::Revoked);
+        match saved {
+            Ok(Some(record)) => {
+                let tracker = IdentityTracker::new(registry.clone(), store.clone());
+                let detail = "revoked the agent again, because the store had forgotten its revocation";
+                tracker.report(IdentityEvent::RevocationRelearned, &record, detail).await;
+            }
+            Ok(None) => {}
+            Err(error) => {
+                warn!(%agent, error = &error as &dyn Error, "failed to store a relearned revocation")
+            }
+        }
+    }
+}
+
+/// Returns the agent's record, unless the store already had the revocation.
+async fn save_revocation(store: &Store, group: GroupId, id: AgentId) -> Result<Option<AgentRecord>> {
+    // The store may have forgotten the agent too. Without a record, it would be adopted when it connects.
+    if let Ok(name) = "unknown".parse::<Name>() {
+        let agent =
+            ForgottenAgent { id, group, name, key_hash: [0; 32], ephemeral: false, allow_relay: false };
+        store.agents().adopt(&agent, now_s()).await?;
+    }
+    match store.agents().revoke_automatically(id, false, now_s()).await? {
+        true => store.agents().get(id).await,
+        false => Ok(None),
+    }
+}

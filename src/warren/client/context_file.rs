@@ -1,0 +1,168 @@
+//! Saved gateway connections (contexts), stored in `~/.config/warren/config.yaml`. `XDG_CONFIG_HOME`, or
+//! `APPDATA` on Windows, overrides the directory.
+
+use std::{
+    collections::BTreeMap,
+    env, fs, io,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use serde::Serialize;
+use warren_core::settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
+use warren_identity::owner_only_file;
+use warren_net::text_file;
+
+use crate::exit::CliError;
+
+/// The contents of the context file. It may contain tokens, so only its owner can read it.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct ContextFile {
+    /// The context that is used by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) current: Option<String>,
+    pub(crate) contexts: BTreeMap<String, SavedContext>,
+}
+
+/// The connection settings for one gateway.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct SavedContext {
+    /// The gateway's URL, such as `https://gateway.example.com`.
+    pub(crate) api: String,
+    /// A bearer token, or `@FILE` to read it from a file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<String>,
+    /// Path of the PEM CA certificate. `None` uses the system's roots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ca: Option<PathBuf>,
+}
+
+impl ContextFile {
+    /// Reads the file. A missing file is treated as empty.
+    pub(crate) fn load(path: &Path) -> anyhow::Result<Self> {
+        let text = match text_file::read(path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            Err(error) => {
+                let message = format!("failed to read context file `{}`", path.display());
+                return Err(CliError::usage(message).with_source(error).into());
+            }
+        };
+        Ok(Self::parse(&path.display().to_string(), &text)?)
+    }
+
+    fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
+        let problems = ProblemCollector::default();
+        let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
+        let current = root.string("current");
+        let read = |(name, value)| {
+            let mut fields = SectionReader::at_path(format!("contexts.{name}"), value, &problems);
+            if !fields.has("api") {
+                fields.report("api", "must be set to the gateway URL, such as https://gateway.example.com");
+            }
+            let api = fields.string("api").unwrap_or_default();
+            let token = fields.string("token");
+            let ca = fields.string("ca").map(PathBuf::from);
+            fields.finish();
+            (name, SavedContext { api, token, ca })
+        };
+        let contexts = root.section("contexts").entries().into_iter().map(read).collect();
+        root.finish();
+        problems
+            .into_result(origin, Self { current, contexts })
+            .map_err(|error| error.with_line_numbers(text))
+    }
+
+    /// Atomically replaces the file, creating its directory if necessary.
+    pub(crate) fn save(&self, path: &Path) -> anyhow::Result<()> {
+        let dir = path.parent().unwrap_or(Path::new("."));
+        fs::create_dir_all(dir).with_context(|| format!("failed to create directory `{}`", dir.display()))?;
+        let text = serde_saphyr::to_string(self).context("failed to serialize the context file")?;
+        owner_only_file::write_private(path, text.as_bytes())?;
+        Ok(())
+    }
+
+    /// Returns the context called `name`, or else the current one, if any. Fails if that context does not
+    /// exist.
+    pub(crate) fn select(&self, name: Option<&str>) -> Result<Option<&SavedContext>, CliError> {
+        let Some(name) = name.or(self.current.as_deref()) else { return Ok(None) };
+        let available = || self.contexts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+        match self.contexts.get(name) {
+            Some(context) => Ok(Some(context)),
+            None if self.contexts.is_empty() => Err(CliError::usage(format!(
+                "context `{name}` not found; create it with `warren context set {name} --api URL`"
+            ))),
+            None => Err(CliError::usage(format!(
+                "context `{name}` not found; available contexts: {}",
+                available()
+            ))),
+        }
+    }
+}
+
+/// Returns the path of the context file.
+pub(crate) fn path() -> Result<PathBuf, CliError> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let dir = variable("XDG_CONFIG_HOME")
+        .or_else(|| variable("APPDATA").filter(|_| cfg!(windows)))
+        .or_else(|| variable("HOME").map(|home| home.join(".config")));
+    let dir = dir.ok_or_else(|| {
+        CliError::usage(
+            "failed to locate the config directory; set XDG_CONFIG_HOME or HOME (APPDATA on Windows)",
+        )
+    })?;
+    Ok(dir.join("warren").join("config.yaml"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn two_contexts() -> ContextFile {
+        let context = |api: &str| SavedContext { api: api.into(), token: Some("@/t".into()), ca: None };
+        let contexts =
+            BTreeMap::from([("a".into(), context("https://a")), ("b".into(), context("https://b"))]);
+        ContextFile { current: Some("b".into()), contexts }
+    }
+
+    #[test]
+    fn saved_file_round_trips_and_is_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("deep/config.yaml");
+        assert_eq!(ContextFile::load(&path).unwrap(), ContextFile::default());
+        two_contexts().save(&path).unwrap();
+        assert_eq!(ContextFile::load(&path).unwrap(), two_contexts());
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn named_context_overrides_current() {
+        let contexts = two_contexts();
+        assert_eq!(contexts.select(Some("a")).unwrap().unwrap().api, "https://a");
+        assert_eq!(contexts.select(None).unwrap().unwrap().api, "https://b");
+        assert_eq!(ContextFile::default().select(None).unwrap(), None);
+        let message = contexts.select(Some("c")).unwrap_err().to_string();
+        assert_eq!(message, "context `c` not found; available contexts: a, b");
+    }
+
+    #[test]
+    fn misspelled_key_is_reported_with_its_line_and_without_the_token() {
+        let error =
+            ContextFile::parse("config.yaml", "contexts:\n  a:\n    api: https://a\n    tokn: hush\n");
+        assert_eq!(
+            error.unwrap_err().to_string(),
+            "config.yaml: 1 error\n  line 4: contexts.a.tokn: unknown key, did you mean `token`?"
+        );
+    }
+
+    #[test]
+    fn invalid_file_is_a_config_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.yaml");
+        fs::write(&path, "contexts: 3\n").unwrap();
+        let error = ContextFile::load(&path).unwrap_err();
+        assert!(error.is::<ConfigError>(), "{error}");
+    }
+}

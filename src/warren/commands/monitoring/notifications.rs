@@ -1,0 +1,44 @@
+//! `warren notifications`: lists and tests alert receivers.
+
+use clap::Subcommand;
+use warren_api::v1;
+
+use crate::commands::ApiCommand;
+use crate::{
+    client::with_deadline,
+    output::{OutputFormat, RowList},
+    views::{AlertReceiverView, TestNotificationOutput},
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NotificationsCommand {
+    /// List alert receivers and their delivery status
+    List,
+    /// Send a test notification to a receiver
+    Test {
+        /// Receiver name, as set under `notify` in the gateway's config file
+        receiver: String,
+    },
+}
+
+pub(crate) async fn run(
+    command: ApiCommand<NotificationsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let mut notifications = command.api.connect().await?.notifications();
+    match command.subcommand {
+        NotificationsCommand::List => {
+            let response = with_deadline(notifications.list(v1::ListReceiversRequest {})).await?;
+            format.show(&response.receivers.into_iter().map(AlertReceiverView::from).collect::<RowList<_>>())
+        }
+        NotificationsCommand::Test { receiver } => {
+            let request = v1::TestReceiverRequest { receiver: receiver.clone() };
+            let warning = with_deadline(notifications.test(request)).await?.warning;
+            let message = match warning.as_str() {
+                "" => format!("Test notification delivered to {receiver}."),
+                _ => format!("Test notification to {receiver} was only partly delivered: {warning}"),
+            };
+            format.show_result(&TestNotificationOutput { tested: &receiver, warning: &warning }, message)
+        }
+    }
+}

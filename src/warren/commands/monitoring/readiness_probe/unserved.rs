@@ -1,0 +1,88 @@
+//! Finds the groups and resources that cannot be served, in the metrics of gateways or of a group's agents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_agent::metrics::{RESOURCE_CONDITION as AGENT_RESOURCE_CONDITION, RESOURCE_HEALTH};
+use warren_core::status::ConditionKind;
+use warren_gateway::metrics::{GROUP_CONDITION, RESOURCE_CONDITION};
+
+use crate::telemetry::metrics_catalog::CONDITION;
+
+/// Returns one line for each subject that no process can serve. `pages` has each process's metrics.
+///
+/// A gateway judges only by the agents that are connected to it, so all gateways must agree. An agent reports
+/// only the resources that select it, so one healthy report is enough.
+pub(super) fn find(pages: &[String]) -> Vec<String> {
+    let mut failing = BTreeMap::<String, (&str, BTreeSet<usize>)>::new();
+    let mut healthy = BTreeSet::new();
+    for (process, page) in pages.iter().enumerate() {
+        for line in page.lines() {
+            let Some((name, rest)) = line.split_once('{') else { continue };
+            let Some((labels, value)) = rest.rsplit_once("} ") else { continue };
+            if !value.parse().is_ok_and(|value: f64| value > 0.0) {
+                continue;
+            }
+            let get = |key| label(labels, key).unwrap_or_default();
+            let group = get("group");
+            let resource = get("resource");
+            let is_critical = get("severity") == "critical";
+            let (subject, reporters) = match name {
+                GROUP_CONDITION if is_critical => (format!("group {group}"), process..process + 1),
+                RESOURCE_CONDITION if is_critical => {
+                    (format!("resource {group}/{resource}"), process..process + 1)
+                }
+                // What the file declares does not exist, so nothing else reports it.
+                CONDITION if get("condition") == ConditionKind::ApplyFailed.code() => {
+                    ("gateway".to_owned(), 0..pages.len())
+                }
+                AGENT_RESOURCE_CONDITION => (format!("resource {resource}"), 0..pages.len()),
+                RESOURCE_HEALTH => {
+                    healthy.insert(format!("resource {resource}"));
+                    continue;
+                }
+                _ => continue,
+            };
+            failing.entry(subject).or_insert_with(|| (get("condition"), BTreeSet::new())).1.extend(reporters);
+        }
+    }
+    failing.retain(|subject, (_, reporters)| reporters.len() == pages.len() && !healthy.contains(subject));
+    let describe = |(subject, (code, _)): (String, (&str, _))| {
+        format!(
+            "{subject}: {} [{code}]",
+            ConditionKind::from_code(code).map_or("down", ConditionKind::summary)
+        )
+    };
+    failing.into_iter().map(describe).collect()
+}
+
+/// Returns a label's value. Names of groups, resources and conditions contain no commas or quotes.
+fn label<'a>(labels: &'a str, key: &str) -> Option<&'a str> {
+    labels.split(',').find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subject_fails_only_if_no_process_serves_it() {
+        let group =
+            r#"warren_gateway_group_condition{group="a",condition="no_agents",severity="critical"} 1"#;
+        let warning =
+            r#"warren_gateway_group_condition{group="a",condition="no_quorum",severity="warning"} 1"#;
+        let down = r#"warren_agent_resource_condition{resource="db",condition="target_down"} 1"#;
+        let up = r#"warren_agent_resource_health{resource="db"} 1"#;
+        let setup = r#"warren_condition{scope="gateway",condition="apply_failed",severity="warning"} 1"#;
+        let table = [
+            ([setup, ""], "gateway: cannot apply its declarative setup file [apply_failed]"),
+            ([group, group], "group a: no agent has joined the group [no_agents]"),
+            ([group, ""], ""),
+            ([warning, warning], ""),
+            ([down, ""], "resource db: target is unreachable [target_down]"),
+            ([down, up], ""),
+        ];
+        for (pages, expected) in table {
+            assert_eq!(find(&pages.map(str::to_owned)).join("\n"), expected, "{pages:?}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! `warren webhooks`: manages the endpoints that receive lifecycle events, and their deliveries.
+
+use std::time::Duration;
+
+use clap::{Subcommand, ValueEnum};
+use serde_json::json;
+use warren_api::{time, v1};
+
+use super::events::EventPageArgs;
+use crate::commands::ApiCommand;
+use crate::{
+    cli::value_parsers::parse_lifetime,
+    client::with_deadline,
+    output::{OutputFormat, PaginationArgs, RowList, print, print_stderr},
+    views::{DeleteOutput, DeliveryView, WebhookSecretView, WebhookView},
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum WebhooksCommand {
+    /// Create a webhook and print its signing secret (shown only once)
+    Create {
+        /// The https URL to send events to
+        url: String,
+        /// Send only this customer's events (name or ID) [default: all events that your account can see]
+        #[arg(long, value_name = "CUSTOMER")]
+        customer: Option<String>,
+        /// Send only events of this type, such as warren.agent.connected; can be repeated [default: all types]
+        #[arg(long = "event", value_name = "TYPE")]
+        event_types: Vec<String>,
+        /// What the webhook is for
+        #[arg(long, value_name = "TEXT")]
+        description: Option<String>,
+    },
+    /// List webhooks and the number of their pending deliveries
+    List {
+        /// Show only the webhooks of this customer (name or ID)
+        #[arg(long, value_name = "CUSTOMER")]
+        customer: Option<String>,
+    },
+    /// Change, pause or resume a webhook
+    Update {
+        /// Webhook ID
+        webhook: String,
+        /// The new URL
+        #[arg(long, value_name = "URL")]
+        url: Option<String>,
+        /// Send only events of this type, or '*' for all types; can be repeated
+        #[arg(long = "event", value_name = "TYPE")]
+        event_types: Vec<String>,
+        /// The new description
+        #[arg(long, value_name = "TEXT")]
+        description: Option<String>,
+        /// Queue events without sending them
+        #[arg(long, conflicts_with = "resume")]
+        pause: bool,
+        /// Send the queued events and all new ones
+        #[arg(long)]
+        resume: bool,
+    },
+    /// Issue a new signing secret (shown only once)
+    Rotate {
+        /// Webhook ID
+        webhook: String,
+        /// How long requests are also signed with the previous secret, up to 30d [default: 24h]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
+        overlap: Option<Duration>,
+        /// Stop signing with the previous secret immediately
+        #[arg(long, conflicts_with = "overlap")]
+        no_overlap: bool,
+    },
+    /// Send a test event to a webhook
+    Test {
+        /// Webhook ID
+        webhook: String,
+    },
+    /// List a webhook's deliveries, newest first
+    Deliveries {
+        /// Webhook ID
+        webhook: String,
+        /// Show only deliveries in this state
+        #[arg(long, value_enum)]
+        state: Option<DeliveryStateArg>,
+        #[command(flatten)]
+        page: EventPageArgs,
+    },
+    /// Send an event to a webhook again
+    Retry {
+        /// Webhook ID
+        webhook: String,
+        /// Event ID
+        event: String,
+    },
+    /// Delete a webhook and its deliveries
+    Delete {
+        /// Webhook ID
+        webhook: String,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum DeliveryStateArg {
+    Pending,
+    Delivered,
+    Failed,
+}
+
+pub(crate) async fn run(command: ApiCommand<WebhooksCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let mut webhooks = command.api.connect().await?.webhooks();
+    match command.subcommand {
+        WebhooksCommand::Create { url, customer, event_types, description } => {
+            let customer = customer.unwrap_or_default();
+            let description = description.unwrap_or_default();
+            let request = v1::CreateWebhookRequest { url, customer, event_types, description };
+            print_secret(with_deadline(webhooks.create(request)).await?, format)
+        }
+        WebhooksCommand::List { customer } => {
+            let request =
+                v1::ListWebhooksRequest { customer: customer.unwrap_or_default(), ..Default::default() };
+            let response = with_deadline(webhooks.list(request)).await?;
+            format.show(&response.webhooks.into_iter().map(WebhookView::from).collect::<RowList<_>>())
+        }
+        WebhooksCommand::Update { webhook, url, event_types, description, pause, resume } => {
+            let message = format!("Updated webhook {webhook}.");
+            let paused = (pause || resume).then_some(pause);
+            let request = v1::UpdateWebhookRequest { webhook, url, event_types, description, paused };
+            format.show_result(&WebhookView::from(with_deadline(webhooks.update(request)).await?), message)
+        }
+        WebhooksCommand::Rotate { webhook, overlap, no_overlap } => {
+            let overlap = overlap.or(no_overlap.then_some(Duration::ZERO)).map(time::duration);
+            print_secret(
+                with_deadline(webhooks.rotate(v1::RotateWebhookRequest { webhook, overlap })).await?,
+                format,
+            )
+        }
+        WebhooksCommand::Test { webhook } => {
+            with_deadline(webhooks.test(v1::TestWebhookRequest { webhook: webhook.clone() })).await?;
+            format.show_result(
+                &json!({ "tested": webhook }),
+                format_args!("Test event delivered to {webhook}."),
+            )
+        }
+        WebhooksCommand::Deliveries { webhook, state, page } => {
+            let state = match state {
+                None => v1::DeliveryState::Unspecified,
+                Some(DeliveryStateArg::Pending) => v1::DeliveryState::Pending,
+                Some(DeliveryStateArg::Delivered) => v1::DeliveryState::Delivered,
+                Some(DeliveryStateArg::Failed) => v1::DeliveryState::Failed,
+            };
+            let state = state.into();
+            let page_size = page.limit;
+            let page_token = page.page_token;
+            let request = v1::ListDeliveriesRequest { webhook, state, page_size, page_token };
+            let response = with_deadline(webhooks.list_deliveries(request)).await?;
+            PaginationArgs::print_next_page_hint(&response.next_page_token);
+            format.show(&response.deliveries.into_iter().map(DeliveryView::from).collect::<RowList<_>>())
+        }
+        WebhooksCommand::Retry { webhook, event } => {
+            let message = format!("Queued {event} for delivery to {webhook}.");
+            let delivery =
+                with_deadline(webhooks.retry_delivery(v1::RetryDeliveryRequest { webhook, event })).await?;
+            format.show_result(&DeliveryView::from(delivery), message)
+        }
+        WebhooksCommand::Delete { webhook } => {
+            with_deadline(webhooks.delete(v1::DeleteWebhookRequest { webhook: webhook.clone() })).await?;
+            format
+                .show_result(&DeleteOutput { deleted: &webhook }, format_args!("Deleted webhook {webhook}."))
+        }
+    }
+}
+
+/// In table format only the secret goes to stdout, so that it can be redirected to a file.
+fn print_secret(response: v1::WebhookSecret, format: OutputFormat) -> anyhow::Result<()> {
+    let new =
+        WebhookSecretView { webhook: response.webhook.unwrap_or_default().into(), secret: response.secret };
+    if !format.is_table() {
+        return format.show_result(&new, "");
+    }
+    print_stderr(format_args!(
+        "Created a signing secret for webhook {}. It will not be shown again.",
+        new.webhook.id
+    ));
+    print(&new.secret)
+}

@@ -1,0 +1,280 @@
+//! `warren doctor`: runs an agent's diagnostic checks and prints the results.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Args;
+use tokio::{process::Command, time::timeout};
+use warren_agent::{
+    AgentConfig,
+    doctor::{
+        CheckKind, CheckResult, CheckStatus, DoctorOptions, DoctorOutcome, DoctorReport,
+        invalid_config_report, run_doctor,
+    },
+};
+
+use crate::{
+    cli::value_parsers::parse_nonzero_timeout,
+    exit::{CliError, Exit},
+    output::{self, OutputFormat, TextPage, View, print_stderr},
+    serve::{SiteArgs, overrides_from_site_and_env},
+};
+
+/// The config file that `warren agent install` writes.
+const INSTALLED_CONFIG: &str = "/etc/warren/agent.yaml";
+
+/// Timeout for `systemctl`, which can hang on an unhealthy machine.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The systemd unit that uses [`INSTALLED_CONFIG`].
+const AGENT_UNIT: &str = "warren-agent.service";
+
+/// Diagnoses an agent's host and its connection to the gateway. Changes nothing.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  warren doctor --config /etc/warren/agent.yaml
+  warren doctor --throughput
+  warren doctor --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
+
+Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 invalid config, 4 gateway unreachable.")]
+pub(crate) struct DoctorArgs {
+    /// Agent config file [default: /etc/warren/agent.yaml; no default if --gateway or --data-dir is set]
+    #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    site: SiteArgs,
+    /// Timeout for all checks combined [default: 30s, or 3m with --throughput]
+    #[arg(long, value_name = "DURATION", default_value = "30s", default_value_if("throughput", "true", "3m"), hide_default_value = true, value_parser = parse_nonzero_timeout)]
+    timeout: Duration,
+    /// Measure the link to each gateway by filling it for 3 seconds each way; ignores bandwidth limits
+    #[arg(long)]
+    throughput: bool,
+}
+
+pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let mut print_error = None;
+    let mut layout = CheckLayout::default();
+    // Keep checking if stdout is closed, because the exit code still reports the result.
+    let mut print_check = |check: &CheckResult| {
+        if format.is_table() && print_error.is_none() {
+            let mut page = TextPage::new(false);
+            page.lines(layout.lines(check));
+            print_error = output::print(&page.finish()).err();
+        }
+    };
+    let config = args.config.as_deref().or_else(|| default_config_path(&args.site));
+    let is_installed = config == Some(Path::new(INSTALLED_CONFIG));
+    let options = DoctorOptions { total_timeout: args.timeout, test_throughput: args.throughput };
+    let mut report = match AgentConfig::load(config, overrides_from_site_and_env(&args.site)) {
+        Ok(config) => run_doctor(&config, options, &mut print_check).await,
+        Err(error) => {
+            let report = invalid_config_report(&error);
+            report.checks.iter().for_each(&mut print_check);
+            report
+        }
+    };
+    if is_installed && let Some(state) = stopped_unit_state().await {
+        let check = report.add_stopped_service_failure(AGENT_UNIT, &state).clone();
+        print_check(&check);
+    }
+    if !format.is_table() {
+        print_error = format.show(&report).err();
+    } else if report.ok && print_error.is_none() {
+        print_error = output::print(&format!("\n{}\n", success_summary(&report))).err();
+    }
+    report_to_result(&report)?;
+    print_error.map_or(Ok(()), Err)
+}
+
+/// Returns systemd's state for the installed agent if it is `inactive` or `failed`.
+async fn stopped_unit_state() -> Option<String> {
+    let command = Command::new("systemctl").args(["is-active", AGENT_UNIT]).kill_on_drop(true).output();
+    let output = timeout(SYSTEMCTL_TIMEOUT, command).await.ok()?.ok()?;
+    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    matches!(&*state, "inactive" | "failed").then_some(state)
+}
+
+/// Returns the installed agent's config file, unless the flags describe a different agent.
+fn default_config_path(site: &SiteArgs) -> Option<&'static Path> {
+    let file = Path::new(INSTALLED_CONFIG);
+    let use_default = site.gateways.is_empty() && site.data_dir.is_none() && file.exists();
+    use_default.then(|| {
+        print_stderr(format_args!("Using config file {INSTALLED_CONFIG}"));
+        file
+    })
+}
+
+/// Converts a failed report into an error with the matching exit code.
+fn report_to_result(report: &DoctorReport) -> anyhow::Result<()> {
+    let exit = match report.outcome() {
+        DoctorOutcome::Passed => return Ok(()),
+        DoctorOutcome::Failed => Exit::Failed,
+        DoctorOutcome::InvalidConfig => Exit::Usage,
+        DoctorOutcome::GatewayUnreachable => Exit::Unreachable,
+    };
+    let failed: Vec<_> = report.failures().map(check_title).collect();
+    let checks = if failed.len() == 1 { "check" } else { "checks" };
+    Err(CliError::new(exit, format!("{} {checks} failed: {}", failed.len(), failed.join(", "))).into())
+}
+
+impl View for DoctorReport {
+    fn render(&self, page: &mut TextPage) {
+        let mut layout = CheckLayout::default();
+        page.lines(self.checks.iter().flat_map(|check| layout.lines(check)));
+    }
+}
+
+/// Lays checks out in columns, under a heading for each section.
+#[derive(Default)]
+struct CheckLayout {
+    section_heading: Option<String>,
+}
+
+impl CheckLayout {
+    const STATUS_WIDTH: usize = "skipped".len();
+    const NAME_WIDTH: usize = "proxy-connect".len();
+
+    /// Returns the lines for one check: a heading if it starts a section, its result, and its hint.
+    fn lines(&mut self, check: &CheckResult) -> Vec<String> {
+        let mut lines = Vec::new();
+        let section_heading = section_heading(check);
+        if self.section_heading.as_ref() != Some(&section_heading) {
+            lines.extend(self.section_heading.is_some().then(String::new));
+            lines.push(section_heading.clone());
+            self.section_heading = Some(section_heading);
+        }
+        let mut text = match &check.subject {
+            Some(subject) if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) => {
+                format!("{subject}: {}", check.message)
+            }
+            _ => check.message.clone(),
+        };
+        // The message of the disk latency check already contains its duration.
+        if let Some(duration) = check.duration.filter(|_| check.name != CheckKind::DiskLatency) {
+            text.push_str(&format!(" ({:.1} ms)", duration.as_secs_f64() * 1_000.0));
+        }
+        if let Some(hint) = check.hint.as_ref().filter(|_| check.status != CheckStatus::Ok) {
+            text.push_str(&format!("\nhint: {hint}"));
+        }
+        let mut labels = (check.status.into_str(), check.name.into_str());
+        for line in text.lines() {
+            let (status, name) = std::mem::take(&mut labels);
+            lines.push(format!("  {status:0$}  {name:1$}  {line}", Self::STATUS_WIDTH, Self::NAME_WIDTH));
+        }
+        lines
+    }
+}
+
+/// Whether `subject` is a `host:port` that the message already contains.
+fn mentions_address(message: &str, subject: &str) -> bool {
+    subject.contains(':') && message.contains(subject)
+}
+
+fn section_heading(check: &CheckResult) -> String {
+    match (check.name, &check.subject) {
+        (name, Some(gateway)) if is_gateway_check(name) => format!("Gateway {gateway}"),
+        (CheckKind::Secret | CheckKind::Folder | CheckKind::Commands, _) => {
+            "Secrets, folders and commands".to_owned()
+        }
+        (
+            CheckKind::Egress | CheckKind::Agent | CheckKind::Tunnel | CheckKind::Peers | CheckKind::Target,
+            _,
+        ) => "Agent and targets".to_owned(),
+        _ => "Host".to_owned(),
+    }
+}
+
+const fn is_gateway_check(name: CheckKind) -> bool {
+    matches!(
+        name,
+        CheckKind::Proxy
+            | CheckKind::Dns
+            | CheckKind::Tcp
+            | CheckKind::ProxyConnect
+            | CheckKind::Websocket
+            | CheckKind::Tls
+            | CheckKind::Auth
+            | CheckKind::Clock
+            | CheckKind::Mtu
+            | CheckKind::Throughput
+    )
+}
+
+/// Returns the last line of a report in which no check failed.
+fn success_summary(report: &DoctorReport) -> String {
+    match report.checks.iter().filter(|check| check.status == CheckStatus::Warn).count() {
+        0 => "No problems found.".to_owned(),
+        1 => "No checks failed, but there is 1 warning.".to_owned(),
+        warnings => format!("No checks failed, but there are {warnings} warnings."),
+    }
+}
+
+fn check_title(check: &CheckResult) -> String {
+    match &check.subject {
+        Some(subject) => format!("{} ({subject})", check.name),
+        None => check.name.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_agent::ConfigOverrides;
+
+    use super::*;
+
+    /// A failed report, since only the agent crate can create checks.
+    fn report() -> DoctorReport {
+        let overrides = ConfigOverrides::default().with(serde_json::json!({"gateways": ["http://x"]}));
+        invalid_config_report(&AgentConfig::load(None, overrides).unwrap_err())
+    }
+
+    fn check(name: CheckKind, subject: Option<&str>, status: CheckStatus, message: &str) -> CheckResult {
+        let mut check = report().checks.remove(0);
+        check.name = name;
+        check.subject = subject.map(str::to_owned);
+        check.status = status;
+        check.message = message.to_owned();
+        check.hint = Some("fix it".to_owned());
+        check
+    }
+
+    #[test]
+    fn checks_are_aligned_under_section_headings() {
+        let checks = [
+            check(CheckKind::Config, None, CheckStatus::Ok, "first\nsecond"),
+            check(CheckKind::Proxy, Some("https://gw:443"), CheckStatus::Ok, "none configured"),
+            check(CheckKind::Dns, Some("https://gw:443"), CheckStatus::Failed, "gw has no addresses"),
+            check(CheckKind::Target, Some("db"), CheckStatus::Ok, "health checks are passing"),
+        ];
+        let mut layout = CheckLayout::default();
+        let lines: Vec<_> = checks.iter().flat_map(|check| layout.lines(check)).collect();
+        let expected = [
+            "Host",
+            "  ok       config         first",
+            "                          second",
+            "",
+            "Gateway https://gw:443",
+            "  ok       proxy          none configured",
+            "  failed   dns            gw has no addresses",
+            "                          hint: fix it",
+            "",
+            "Agent and targets",
+            "  ok       target         db: health checks are passing",
+        ];
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn summary_counts_warnings() {
+        let with_warnings = |count| {
+            success_summary(&DoctorReport {
+                checks: vec![check(CheckKind::Clock, None, CheckStatus::Warn, ""); count],
+                ok: true,
+            })
+        };
+        assert_eq!(with_warnings(0), "No problems found.");
+        assert_eq!(with_warnings(2), "No checks failed, but there are 2 warnings.");
+    }
+}
