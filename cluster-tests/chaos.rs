@@ -86,10 +86,21 @@ impl Options {
             interactive_sessions: 9,
             bulk_sessions: 1,
             bulk_rate: 128 << 10,
-            editors: EditorLoad { clients: 3, interval: Duration::from_millis(400) },
+            editors: EditorLoad {
+                clients: 3,
+                interval: Duration::from_millis(400),
+            },
         };
         let max_fault_duration = Duration::from_secs(70);
-        Self { seed, duration, members: 3, faults_per_minute: 12.0, max_fault_duration, load, uplink: None }
+        Self {
+            seed,
+            duration,
+            members: 3,
+            faults_per_minute: 12.0,
+            max_fault_duration,
+            load,
+            uplink: None,
+        }
     }
 }
 
@@ -121,22 +132,38 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let before = usage::ClusterUsage::measure(&mut cluster);
     let mut injector = injector::FaultInjector::new(&mut cluster, start, &mut log);
     injector.run(&plan, options.duration);
-    let injector::InjectionResult { ledger, mut violations, counts } = injector.finish();
+    let injector::InjectionResult {
+        ledger,
+        mut violations,
+        counts,
+    } = injector.finish();
     let recovered = recovery::wait_for_recovery(&mut cluster, &poller, start, &mut log);
-    let after = recovered.is_ok().then(|| usage::wait_for_baseline(&mut cluster, &before));
+    let after = recovered
+        .is_ok()
+        .then(|| usage::wait_for_baseline(&mut cluster, &before));
     let mut history = editors.finish(&cluster.site);
     // Taking an agent out of service is a revision, and so is enabling it again.
     for at in &ledger.admin_state_requests {
         (0..2).for_each(|_| history.allow_other_change_from(at.saturating_sub(ADMIN_TIMEOUT)));
     }
     let sessions = callers.finish();
-    violations.extend(recovered.err().map(|reason| format!("not recovered: {reason}")));
+    violations.extend(
+        recovered
+            .err()
+            .map(|reason| format!("not recovered: {reason}")),
+    );
     violations.extend(after.as_ref().and_then(|(_, found)| found.clone()));
     violations.extend(usage::wait_for_no_sessions(&mut cluster));
     let evidence = evidence::Evidence::collect(&cluster, ledger, sessions, &poller, history);
-    violations
-        .extend(evidence.save(&cluster).err().map(|error| format!("cannot save the evidence: {error}")));
+    violations.extend(
+        evidence
+            .save(&cluster)
+            .err()
+            .map(|error| format!("cannot save the evidence: {error}")),
+    );
     let findings = invariants::check(&evidence);
     let usage = (before, after.map(|(usage, _)| usage));
-    Report::new(options, cluster, &evidence, counts, violations, findings, usage)
+    Report::new(
+        options, cluster, &evidence, counts, violations, findings, usage,
+    )
 }

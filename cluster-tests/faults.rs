@@ -92,7 +92,11 @@ pub enum Unit {
 impl Recorder {
     /// Creates a recorder. `duration_factor` lengthens faults whose duration is adjustable.
     pub fn new(seed: u64, duration_factor: u32) -> Self {
-        Self { measurements: Vec::new(), random: SeededRng::new(seed), duration_factor }
+        Self {
+            measurements: Vec::new(),
+            random: SeededRng::new(seed),
+            duration_factor,
+        }
     }
 
     /// Multiplies a fault's minimum duration by the run's duration factor.
@@ -115,7 +119,10 @@ impl Recorder {
         hard_limit: Duration,
     ) {
         self.record(name, Unit::Millis, millis(elapsed), Some(millis(limit)));
-        assert!(elapsed <= hard_limit, "{name}: {elapsed:.2?}, limit is {limit:?}");
+        assert!(
+            elapsed <= hard_limit,
+            "{name}: {elapsed:.2?}, limit is {limit:?}"
+        );
     }
 
     /// Records an informational duration that has no limit.
@@ -143,12 +150,20 @@ impl Recorder {
     /// Records a percentage with its documented `limit`. Panics only above `hard_limit`.
     pub fn check_percent(&mut self, name: &'static str, percent: f64, limit: f64, hard_limit: f64) {
         self.record(name, Unit::Percent, percent, Some(limit));
-        assert!(percent <= hard_limit, "{name}: {percent:.1} %, limit is {limit} %");
+        assert!(
+            percent <= hard_limit,
+            "{name}: {percent:.1} %, limit is {limit} %"
+        );
     }
 
     /// Stores a measurement. Call this before asserting, so that a failed run still reports the value.
     fn record(&mut self, name: &'static str, unit: Unit, value: f64, limit: Option<f64>) {
-        self.measurements.push(Measurement { name, value, unit, limit });
+        self.measurements.push(Measurement {
+            name,
+            value,
+            unit,
+            limit,
+        });
     }
 
     pub fn measurements(&self) -> &[Measurement] {
@@ -182,7 +197,11 @@ pub enum RunOutcome {
 
 /// Runs the fault case with this number once. Panics unless its coverage is `Measured`.
 pub fn run(number: u8, seed: u64, duration_factor: u32) -> FaultRun {
-    let Some(FaultCase { coverage: Coverage::Measured(trial, _), .. }) = find_case(number) else {
+    let Some(FaultCase {
+        coverage: Coverage::Measured(trial, _),
+        ..
+    }) = find_case(number)
+    else {
         panic!("fault {number} is covered by other tests");
     };
     trial.run(seed, duration_factor)
@@ -198,7 +217,11 @@ impl FaultTest {
                 Err(panic) => RunOutcome::Failed(panic),
             },
         };
-        FaultRun { seed, recorder, outcome }
+        FaultRun {
+            seed,
+            recorder,
+            outcome,
+        }
     }
 }
 
@@ -235,15 +258,25 @@ mod tests {
     fn failed_run_keeps_earlier_measurements() {
         let run = FAILING_TEST.run(1, 1);
         assert!(matches!(run.outcome, RunOutcome::Failed(_)), "{run:?}");
-        let recorder: Vec<_> =
-            run.recorder.measurements().iter().map(|value| (value.name, value.value)).collect();
+        let recorder: Vec<_> = run
+            .recorder
+            .measurements()
+            .iter()
+            .map(|value| (value.name, value.value))
+            .collect();
         assert_eq!(recorder, [("before", 5.0), ("lost", 3.0)]);
     }
 
     #[test]
     fn run_is_skipped_when_tools_are_missing() {
-        let run = FaultTest { needs: &[Requirement::Program("no-such-program")], ..FAILING_TEST }.run(1, 1);
-        let RunOutcome::Skipped(missing) = &run.outcome else { panic!("{run:?}") };
+        let run = FaultTest {
+            needs: &[Requirement::Program("no-such-program")],
+            ..FAILING_TEST
+        }
+        .run(1, 1);
+        let RunOutcome::Skipped(missing) = &run.outcome else {
+            panic!("{run:?}")
+        };
         assert!(missing.contains("no-such-program") && run.recorder.measurements().is_empty());
     }
 }

@@ -24,12 +24,16 @@ pub(crate) struct BackgroundCpuMeter {
 
 impl BackgroundCpuMeter {
     pub(crate) fn start() -> Self {
-        Self { since: Instant::now(), initial_cpu_seconds: background_cpu_seconds() }
+        Self {
+            since: Instant::now(),
+            initial_cpu_seconds: background_cpu_seconds(),
+        }
     }
 
     /// Returns the average background load since the meter started, in CPUs.
     pub(crate) fn average_cpus(&self) -> f64 {
-        ((background_cpu_seconds() - self.initial_cpu_seconds) / self.since.elapsed().as_secs_f64()).max(0.0)
+        ((background_cpu_seconds() - self.initial_cpu_seconds) / self.since.elapsed().as_secs_f64())
+            .max(0.0)
     }
 }
 
@@ -54,8 +58,15 @@ fn background_cpu_seconds() -> f64 {
 /// Sums user, nice, system, irq, softirq and steal from a `/proc/stat` line. Guest time is already included
 /// in user.
 fn busy_ticks(line: &str) -> u64 {
-    let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
-    [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum()
+    let ticks: Vec<u64> = line
+        .split_whitespace()
+        .skip(1)
+        .map_while(|field| field.parse().ok())
+        .collect();
+    [0, 1, 2, 5, 6, 7]
+        .iter()
+        .filter_map(|at| ticks.get(*at))
+        .sum()
 }
 
 #[cfg(test)]
@@ -64,6 +75,9 @@ mod tests {
 
     #[test]
     fn busy_ticks_exclude_idle_and_guest_time() {
-        assert_eq!(busy_ticks("cpu  1 20 300 99999 88888 4000 50000 600000 7 7"), 654_321);
+        assert_eq!(
+            busy_ticks("cpu  1 20 300 99999 88888 4000 50000 600000 7 7"),
+            654_321
+        );
     }
 }

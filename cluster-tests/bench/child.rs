@@ -36,9 +36,18 @@ impl ChildProcess {
     pub(crate) fn start(name: &str, command: &mut Command, dir: &Path) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("creating {}", log.display()))?;
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let process = command.spawn().with_context(|| format!("starting {name}"))?;
-        Ok(Self { name: name.to_owned(), process, log })
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output);
+        let process = command
+            .spawn()
+            .with_context(|| format!("starting {name}"))?;
+        Ok(Self {
+            name: name.to_owned(),
+            process,
+            log,
+        })
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -49,7 +58,11 @@ impl ChildProcess {
     pub(crate) fn ensure_running(&mut self) -> Result<()> {
         match self.process.try_wait()? {
             None => Ok(()),
-            Some(status) => bail!("{} exited with {status}: {}", self.name, log_tail(&self.log)),
+            Some(status) => bail!(
+                "{} exited with {status}: {}",
+                self.name,
+                log_tail(&self.log)
+            ),
         }
     }
 }
@@ -78,7 +91,10 @@ impl HelperProcess {
         let mut line = String::new();
         let stdout = process.stdout.take().context("the helper has no stdout")?;
         let read = BufReader::new(stdout).read_line(&mut line);
-        match read.map_err(anyhow::Error::from).and_then(|_| Ok(line.trim().parse()?)) {
+        match read
+            .map_err(anyhow::Error::from)
+            .and_then(|_| Ok(line.trim().parse()?))
+        {
             Ok(address) => Ok(Self { process, address }),
             Err(error) => {
                 kill_process_tree(&mut process);
@@ -120,7 +136,13 @@ impl LoadProcess {
             .spawn()?;
         let stdin = process.stdin.take();
         let stdout = BufReader::new(process.stdout.take().context("the load has no stdout")?);
-        Ok(Self { process, stdin, stdout, stderr_file, deadline: Instant::now() + timeout })
+        Ok(Self {
+            process,
+            stdin,
+            stdout,
+            stderr_file,
+            deadline: Instant::now() + timeout,
+        })
     }
 
     /// Waits until the idle load has opened all of its sessions.
@@ -138,7 +160,10 @@ impl LoadProcess {
 
     /// Tells the idle load to verify its sessions and exit.
     pub(crate) fn release(&mut self) -> Result<()> {
-        self.stdin.take().context("the load was already released")?.write_all(b"\n")?;
+        self.stdin
+            .take()
+            .context("the load was already released")?
+            .write_all(b"\n")?;
         Ok(())
     }
 
@@ -161,7 +186,8 @@ impl Drop for LoadProcess {
 }
 
 fn bench_command(args: &[String]) -> Result<Command> {
-    let mut command = Command::new(env::current_exe().context("failed to locate the bench executable")?);
+    let mut command =
+        Command::new(env::current_exe().context("failed to locate the bench executable")?);
     command.args(args);
     Ok(command)
 }
@@ -183,7 +209,8 @@ fn kill_process_tree(process: &mut Process) {
 fn log_tail(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let text = text.trim();
-    let from =
-        (text.len().saturating_sub(LOG_TAIL_BYTES)..).find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    let from = (text.len().saturating_sub(LOG_TAIL_BYTES)..)
+        .find(|at| text.is_char_boundary(*at))
+        .unwrap_or(0);
     text[from..].replace('\n', " | ")
 }

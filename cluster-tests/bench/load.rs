@@ -101,16 +101,26 @@ pub(crate) async fn run(load: Load) -> Result<Value> {
     let seconds = Duration::from_secs_f64;
     match load {
         Load::Bulk(load) => {
-            let streams =
-                BulkStreams::open(load.address, load.streams, load.way, seconds(load.seconds), 0).await?;
+            let streams = BulkStreams::open(
+                load.address,
+                load.streams,
+                load.way,
+                seconds(load.seconds),
+                0,
+            )
+            .await?;
             Ok(streams.run().await?)
         }
         Load::RoundTrips(load) => {
             Ok(round_trips::run(load.address, load.sessions, seconds(load.seconds)).await?)
         }
-        Load::Opens(load) => {
-            Ok(opens::run(load.address, load.at_once, load.count_max, seconds(load.seconds)).await?)
-        }
+        Load::Opens(load) => Ok(opens::run(
+            load.address,
+            load.at_once,
+            load.count_max,
+            seconds(load.seconds),
+        )
+        .await?),
         Load::Interactive(load) => run_interactive(load).await,
         Load::Idle(load) => idle::run(load.address, load.sessions).await,
     }
@@ -128,7 +138,8 @@ async fn run_interactive(load: Interactive) -> Result<Value> {
     }
     let total_duration = interactive::WARM_UP + duration;
     let rate = load.bulk_rate / load.bulk as u64;
-    let streams = BulkStreams::open(load.address, load.bulk, load.way, total_duration, rate).await?;
+    let streams =
+        BulkStreams::open(load.address, load.bulk, load.way, total_duration, rate).await?;
     let (times, bulk) = tokio::join!(callers.run(load.rate, duration), streams.run());
     Ok(json!({"times": times?.to_json(), "bulk": bulk?}))
 }
@@ -156,7 +167,9 @@ async fn open_and_echo(address: SocketAddr) -> io::Result<TcpStream> {
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let message = [b'o'; MESSAGE_SIZE];
-        socket.write_all(&[SessionRequest::Echo.encode().as_slice(), &message].concat()).await?;
+        socket
+            .write_all(&[SessionRequest::Echo.encode().as_slice(), &message].concat())
+            .await?;
         expect_echo(&mut socket, &message).await?;
         Ok(socket)
     })
@@ -174,11 +187,21 @@ async fn round_trip(socket: &mut TcpStream, message: &[u8; MESSAGE_SIZE]) -> io:
 async fn expect_echo(socket: &mut TcpStream, message: &[u8; MESSAGE_SIZE]) -> io::Result<()> {
     let mut reply = [0; MESSAGE_SIZE];
     socket.read_exact(&mut reply).await?;
-    if reply == *message { Ok(()) } else { Err(invalid_data("the echo does not match the request".into())) }
+    if reply == *message {
+        Ok(())
+    } else {
+        Err(invalid_data("the echo does not match the request".into()))
+    }
 }
 
-async fn with_timeout<T>(description: &str, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(
+    description: &str,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     timeout(IO_TIMEOUT, step).await.unwrap_or_else(|_| {
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {IO_TIMEOUT:?}: {description}")))
+        Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("timed out after {IO_TIMEOUT:?}: {description}"),
+        ))
     })
 }

@@ -123,7 +123,11 @@ fn main() -> ExitCode {
 
 fn bench(args: BenchArgs) -> Result<()> {
     raise_fd_limit();
-    let scale = if args.quick { LoadScale::quick() } else { LoadScale::full() };
+    let scale = if args.quick {
+        LoadScale::quick()
+    } else {
+        LoadScale::full()
+    };
     let groups = select_by_name(GROUPS.iter(), |group| group.name, &args.rows)?;
     let peers = select_by_name(PEERS.iter(), |peer| peer.name, &args.peers)?;
     let tools = ToolFinder::new(&args.bin_dir, !args.no_install)?;
@@ -149,7 +153,11 @@ fn bench(args: BenchArgs) -> Result<()> {
         tools: &tools,
         wait_quiet: Duration::from_secs(args.wait_quiet),
     };
-    let report = BenchReport { results: &run.run_rounds(), run: &run, missing: &missing };
+    let report = BenchReport {
+        results: &run.run_rounds(),
+        run: &run,
+        missing: &missing,
+    };
     println!("{}", report.render_table());
     if let Some(path) = args.json {
         let text = serde_json::to_string_pretty(&report.to_json())?;
@@ -159,14 +167,20 @@ fn bench(args: BenchArgs) -> Result<()> {
 }
 
 fn run_helper(part: HelperCommand) -> Result<()> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let print_address = |address: SocketAddr| println!("{address}");
     let result = runtime.block_on(async {
         match part {
             HelperCommand::Target => serve_until_stdin_closes(target::serve(print_address)).await,
             HelperCommand::Relay { to, delay_ms } => {
-                serve_until_stdin_closes(relay::serve(to, Duration::from_millis(delay_ms), print_address))
-                    .await
+                serve_until_stdin_closes(relay::serve(
+                    to,
+                    Duration::from_millis(delay_ms),
+                    print_address,
+                ))
+                .await
             }
             HelperCommand::Load { load } => {
                 println!("{}", load::run(load).await?);
@@ -197,11 +211,18 @@ fn select_by_name<T>(
 ) -> Result<Vec<&'static T>> {
     let all: Vec<_> = all.collect();
     let names: Vec<_> = all.iter().map(|item| name(item)).collect();
-    if let Some(unknown) = requested.iter().find(|requested| !names.contains(&requested.as_str())) {
-        bail!("unknown name {unknown}; expected one of: {}", names.join(" "));
+    if let Some(unknown) = requested
+        .iter()
+        .find(|requested| !names.contains(&requested.as_str()))
+    {
+        bail!(
+            "unknown name {unknown}; expected one of: {}",
+            names.join(" ")
+        );
     }
-    let is_selected =
-        |item: &&T| requested.is_empty() || requested.iter().any(|requested| requested == name(item));
+    let is_selected = |item: &&T| {
+        requested.is_empty() || requested.iter().any(|requested| requested == name(item))
+    };
     Ok(all.into_iter().filter(is_selected).collect())
 }
 
@@ -209,7 +230,13 @@ fn select_by_name<T>(
 /// themselves.
 fn raise_fd_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let raised = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            ..limit
+        },
+    );
     if let Err(error) = raised {
         eprintln!("failed to raise the file descriptor limit: {error}");
     }

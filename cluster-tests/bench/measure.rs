@@ -106,7 +106,9 @@ impl LoadScale {
 fn cap_sessions_to_fd_limit(requested: usize) -> usize {
     let fds = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let max_sessions = fds.saturating_sub(RESERVED_FDS) / FDS_PER_SESSION;
-    requested.min(usize::try_from(max_sessions).unwrap_or(requested)).max(100)
+    requested
+        .min(usize::try_from(max_sessions).unwrap_or(requested))
+        .max(100)
 }
 
 pub(crate) fn single_stream_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
@@ -121,15 +123,25 @@ pub(crate) fn single_stream_throughput(testbed: &Testbed<'_>) -> Result<Sample> 
     };
     let up = run("up")?;
     let down = run("down")?;
-    let values = vec![number_at(&up, "/mb_s")?, number_at(&down, "/mb_s")?, cpu_seconds / gigabytes];
-    Ok(Sample { values, detail: json!({"up": up, "down": down, "cpu_s": cpu_seconds}) })
+    let values = vec![
+        number_at(&up, "/mb_s")?,
+        number_at(&down, "/mb_s")?,
+        cpu_seconds / gigabytes,
+    ];
+    Ok(Sample {
+        values,
+        detail: json!({"up": up, "down": down, "cpu_s": cpu_seconds}),
+    })
 }
 
 pub(crate) fn multi_stream_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
     let up = testbed.run_bulk("up", 16)?;
     let down = testbed.run_bulk("down", 16)?;
     let values = vec![number_at(&up, "/mb_s")?, number_at(&down, "/mb_s")?];
-    Ok(Sample { values, detail: json!({"up": up, "down": down}) })
+    Ok(Sample {
+        values,
+        detail: json!({"up": up, "down": down}),
+    })
 }
 
 pub(crate) fn download_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
@@ -139,7 +151,12 @@ pub(crate) fn download_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
     let fetch = |clients| -> Result<_> {
         let before = testbed.cpu_seconds();
         let started_at = Instant::now();
-        server.fetch(testbed.peer.listen_addr, &testbed.peer.password, clients, chunks / clients)?;
+        server.fetch(
+            testbed.peer.listen_addr,
+            &testbed.peer.password,
+            clients,
+            chunks / clients,
+        )?;
         Ok((
             gigabytes * 1e3 / started_at.elapsed().as_secs_f64(),
             (testbed.cpu_seconds() - before) / gigabytes,
@@ -147,23 +164,41 @@ pub(crate) fn download_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
     };
     let (one, cpu) = fetch(1)?;
     let (many, _) = fetch(16)?;
-    Ok(Sample { values: vec![one, many, cpu], detail: json!({"gigabytes": gigabytes}) })
+    Ok(Sample {
+        values: vec![one, many, cpu],
+        detail: json!({"gigabytes": gigabytes}),
+    })
 }
 
 pub(crate) fn single_session_round_trips(testbed: &Testbed<'_>) -> Result<Sample> {
     let detail = testbed.run_load("round-trips", &[&1, &testbed.scale.request_seconds])?;
-    Ok(Sample { values: vec![number_at(&detail, "/per_s")?], detail })
+    Ok(Sample {
+        values: vec![number_at(&detail, "/per_s")?],
+        detail,
+    })
 }
 
 pub(crate) fn concurrent_round_trips(testbed: &Testbed<'_>) -> Result<Sample> {
     let detail = testbed.run_load("round-trips", &[&64, &testbed.scale.request_seconds])?;
-    Ok(Sample { values: vec![number_at(&detail, "/per_s")?, p99_ms(&detail)?], detail })
+    Ok(Sample {
+        values: vec![number_at(&detail, "/per_s")?, p99_ms(&detail)?],
+        detail,
+    })
 }
 
 pub(crate) fn opens(testbed: &Testbed<'_>) -> Result<Sample> {
-    let detail =
-        testbed.run_load("opens", &[&OPEN_CONCURRENCY, &testbed.scale.opens, &testbed.scale.open_seconds])?;
-    Ok(Sample { values: vec![number_at(&detail, "/per_s")?, p99_ms(&detail)?], detail })
+    let detail = testbed.run_load(
+        "opens",
+        &[
+            &OPEN_CONCURRENCY,
+            &testbed.scale.opens,
+            &testbed.scale.open_seconds,
+        ],
+    )?;
+    Ok(Sample {
+        values: vec![number_at(&detail, "/per_s")?, p99_ms(&detail)?],
+        detail,
+    })
 }
 
 pub(crate) fn latency_under_bulk_load(testbed: &Testbed<'_>) -> Result<Sample> {
@@ -183,13 +218,23 @@ pub(crate) fn latency_under_bulk_load(testbed: &Testbed<'_>) -> Result<Sample> {
     };
     let up = run("up")?;
     let down = run("down")?;
-    Ok(Sample { values: vec![p99_ms(&up)?, p99_ms(&down)?], detail: json!({"up": up, "down": down}) })
+    Ok(Sample {
+        values: vec![p99_ms(&up)?, p99_ms(&down)?],
+        detail: json!({"up": up, "down": down}),
+    })
 }
 
 pub(crate) fn latency_under_paced_load(testbed: &Testbed<'_>) -> Result<Sample> {
     let seconds = testbed.scale.interactive_seconds;
-    let paced: [&dyn ToString; 7] =
-        [&1, &BUSY_RATE, &seconds, &"--bulk", &BUSY_STREAMS, &"--bulk-rate", &PACED_RATE];
+    let paced: [&dyn ToString; 7] = [
+        &1,
+        &BUSY_RATE,
+        &seconds,
+        &"--bulk",
+        &BUSY_STREAMS,
+        &"--bulk-rate",
+        &PACED_RATE,
+    ];
     let detail = testbed.run_load("interactive", &paced)?;
     let achieved_mb_s = number_at(&detail, "/bulk/mb_s")?;
     let target_mb_s = PACED_RATE as f64 / 1e6;
@@ -197,23 +242,33 @@ pub(crate) fn latency_under_paced_load(testbed: &Testbed<'_>) -> Result<Sample> 
         achieved_mb_s >= MIN_PACED_FRACTION * target_mb_s,
         "bulk load reached only {achieved_mb_s:.0} of {target_mb_s} MB/s"
     );
-    Ok(Sample { values: vec![p99_ms(&detail)?], detail })
+    Ok(Sample {
+        values: vec![p99_ms(&detail)?],
+        detail,
+    })
 }
 
 pub(crate) fn latency_with_slow_reader(testbed: &Testbed<'_>) -> Result<Sample> {
     let seconds = testbed.scale.interactive_seconds;
     let without = testbed.run_load("interactive", &[&CALLERS, &CALLERS_RATE, &seconds])?;
-    let with = testbed.run_load("interactive", &[&CALLERS, &CALLERS_RATE, &seconds, &"--slow-reader"])?;
+    let with = testbed.run_load(
+        "interactive",
+        &[&CALLERS, &CALLERS_RATE, &seconds, &"--slow-reader"],
+    )?;
     let baseline = p99_ms(&without)?;
     let contended = p99_ms(&with)?;
     let values = vec![baseline, contended, contended / baseline];
-    Ok(Sample { values, detail: json!({"without": without, "with": with}) })
+    Ok(Sample {
+        values,
+        detail: json!({"without": without, "with": with}),
+    })
 }
 
 pub(crate) fn idle_session_memory(testbed: &Testbed<'_>) -> Result<Sample> {
     let sessions = testbed.scale.idle_sessions;
     let resident = || {
-        [&testbed.peer.server, &testbed.peer.client].map(|pids| usage::process_tree_usage(pids).resident_kib)
+        [&testbed.peer.server, &testbed.peer.client]
+            .map(|pids| usage::process_tree_usage(pids).resident_kib)
     };
     let before = resident();
     let args = testbed.load_args("idle", &[&sessions]);
@@ -223,12 +278,19 @@ pub(crate) fn idle_session_memory(testbed: &Testbed<'_>) -> Result<Sample> {
     let held = resident();
     load.release()?;
     let detail = load.wait_for_result()?;
-    ensure!(number_at(&detail, "/answered")? == sessions as f64, "sessions were lost while idle: {detail}");
+    ensure!(
+        number_at(&detail, "/answered")? == sessions as f64,
+        "sessions were lost while idle: {detail}"
+    );
 
     let kib_per_session = |side: usize| (held[side] - before[side]) / sessions as f64;
     let detail = json!({"load": detail, "before_kib": before, "held_kib": held});
     Ok(Sample {
-        values: vec![kib_per_session(0) + kib_per_session(1), kib_per_session(0), kib_per_session(1)],
+        values: vec![
+            kib_per_session(0) + kib_per_session(1),
+            kib_per_session(0),
+            kib_per_session(1),
+        ],
         detail,
     })
 }
@@ -236,10 +298,17 @@ pub(crate) fn idle_session_memory(testbed: &Testbed<'_>) -> Result<Sample> {
 pub(crate) fn high_latency_link(testbed: &Testbed<'_>) -> Result<Sample> {
     let up = testbed.run_bulk("up", 1)?;
     let down = testbed.run_bulk("down", 1)?;
-    let many =
-        testbed.run_load("opens", &[&OPEN_CONCURRENCY, &testbed.scale.opens, &testbed.scale.open_seconds])?;
+    let many = testbed.run_load(
+        "opens",
+        &[
+            &OPEN_CONCURRENCY,
+            &testbed.scale.opens,
+            &testbed.scale.open_seconds,
+        ],
+    )?;
     let single = testbed.run_load("opens", &[&1, &SINGLE_OPENS, &testbed.scale.open_seconds])?;
-    let round_trips = number_at(&single, "/times/p50_ms")? / (2.0 * ONE_WAY_DELAY.as_secs_f64() * 1e3);
+    let round_trips =
+        number_at(&single, "/times/p50_ms")? / (2.0 * ONE_WAY_DELAY.as_secs_f64() * 1e3);
     let values = vec![
         number_at(&up, "/mb_s")?,
         number_at(&down, "/mb_s")?,
@@ -257,18 +326,23 @@ impl Testbed<'_> {
     }
 
     fn run_load(&self, name: &str, extra_args: &[&dyn ToString]) -> Result<Value> {
-        run_load(&self.load_args(name, extra_args), LOAD_TIMEOUT).with_context(|| format!("load {name}"))
+        run_load(&self.load_args(name, extra_args), LOAD_TIMEOUT)
+            .with_context(|| format!("load {name}"))
     }
 
     fn load_args(&self, name: &str, extra_args: &[&dyn ToString]) -> Vec<String> {
         let entry: SocketAddr = self.peer.listen_addr;
         let extra_args = extra_args.iter().map(|arg| arg.to_string());
-        [name.to_owned(), entry.to_string()].into_iter().chain(extra_args).collect()
+        [name.to_owned(), entry.to_string()]
+            .into_iter()
+            .chain(extra_args)
+            .collect()
     }
 
     /// Total CPU time used by both ends of the tunnel.
     fn cpu_seconds(&self) -> f64 {
-        usage::process_tree_usage(&[self.peer.server.as_slice(), &self.peer.client].concat()).cpu_seconds
+        usage::process_tree_usage(&[self.peer.server.as_slice(), &self.peer.client].concat())
+            .cpu_seconds
     }
 }
 
@@ -283,5 +357,8 @@ fn number_at(load: &Value, pointer: &str) -> Result<f64> {
 
 /// Maps metric names to values, for per-round output.
 pub(crate) fn values_by_metric(rows: &[crate::plan::Metric], values: &[f64]) -> Map<String, Value> {
-    rows.iter().zip(values).map(|(row, value)| (row.name.trim().to_owned(), json!(value))).collect()
+    rows.iter()
+        .zip(values)
+        .map(|(row, value)| (row.name.trim().to_owned(), json!(value)))
+        .collect()
 }

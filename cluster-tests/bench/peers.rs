@@ -115,7 +115,9 @@ impl BenchEnv {
     }
 
     pub(crate) fn target(&self) -> SocketAddr {
-        self.server.as_ref().map_or(self.target.address, |server| server.address)
+        self.server
+            .as_ref()
+            .map_or(self.target.address, |server| server.address)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -125,9 +127,14 @@ impl BenchEnv {
     /// Returns the address to dial to reach `server`. If a delay is configured, starts a relay and returns
     /// its address.
     pub(crate) fn route_to(&self, server: SocketAddr) -> Result<SocketAddr> {
-        let Some(delay) = self.delay else { return Ok(server) };
-        let relay =
-            HelperProcess::start(&["relay".to_owned(), server.to_string(), delay.as_millis().to_string()])?;
+        let Some(delay) = self.delay else {
+            return Ok(server);
+        };
+        let relay = HelperProcess::start(&[
+            "relay".to_owned(),
+            server.to_string(),
+            delay.as_millis().to_string(),
+        ])?;
         let address = relay.address;
         self.relays.borrow_mut().push(relay);
         Ok(address)
@@ -141,12 +148,22 @@ impl BenchEnv {
     }
 
     pub(crate) fn create_certificate(&self) -> Result<Certificate> {
-        let openssl = self.openssl.as_deref().context("no openssl on the PATH to make a certificate with")?;
+        let openssl = self
+            .openssl
+            .as_deref()
+            .context("no openssl on the PATH to make a certificate with")?;
         let args = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=localhost \
                     -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout key.pem -out certificate.pem";
-        tools::run(openssl, &args.split_whitespace().collect::<Vec<_>>(), self.path())?;
+        tools::run(
+            openssl,
+            &args.split_whitespace().collect::<Vec<_>>(),
+            self.path(),
+        )?;
         let file = |name| self.path().join(name).display().to_string();
-        Ok(Certificate { key: file("key.pem"), certificate: file("certificate.pem") })
+        Ok(Certificate {
+            key: file("key.pem"),
+            certificate: file("certificate.pem"),
+        })
     }
 }
 
@@ -178,9 +195,14 @@ impl RunningPeer {
             None => Ok(probe_echo(self.listen_addr)?),
         };
         while let Err(error) = probe() {
-            self.children.iter_mut().try_for_each(ChildProcess::ensure_running)?;
+            self.children
+                .iter_mut()
+                .try_for_each(ChildProcess::ensure_running)?;
             let timed_out = start.elapsed() > STARTUP_TIMEOUT;
-            ensure!(!timed_out, "no session works after {STARTUP_TIMEOUT:?}: {error}");
+            ensure!(
+                !timed_out,
+                "no session works after {STARTUP_TIMEOUT:?}: {error}"
+            );
             assert_holds("waiting for startup", POLL_INTERVAL, || true);
         }
         Ok(())
@@ -205,7 +227,10 @@ pub(crate) fn wait_for_listener(server: &mut ChildProcess, address: SocketAddr) 
     let start = Instant::now();
     while let Err(error) = TcpStream::connect(address) {
         server.ensure_running()?;
-        ensure!(start.elapsed() < STARTUP_TIMEOUT, "nothing listens at {address}: {error}");
+        ensure!(
+            start.elapsed() < STARTUP_TIMEOUT,
+            "nothing listens at {address}: {error}"
+        );
         assert_holds("waiting for startup", POLL_INTERVAL, || true);
     }
     Ok(())

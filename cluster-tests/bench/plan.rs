@@ -111,15 +111,30 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
         name: "busy",
         topology: Topology::Local,
         metrics: &[
-            metric("beside 4 bulk up p99", "ms", Lower, Some(RelativeToBest(0.4))),
-            metric("beside 4 bulk down p99", "ms", Lower, Some(RelativeToBest(0.4))),
+            metric(
+                "beside 4 bulk up p99",
+                "ms",
+                Lower,
+                Some(RelativeToBest(0.4)),
+            ),
+            metric(
+                "beside 4 bulk down p99",
+                "ms",
+                Lower,
+                Some(RelativeToBest(0.4)),
+            ),
         ],
         measure: measure::latency_under_bulk_load,
     },
     MetricGroup {
         name: "paced",
         topology: Topology::Local,
-        metrics: &[metric("beside 100 MB/s p99", "ms", Lower, Some(RelativeToBest(1.0)))],
+        metrics: &[metric(
+            "beside 100 MB/s p99",
+            "ms",
+            Lower,
+            Some(RelativeToBest(1.0)),
+        )],
         measure: measure::latency_under_paced_load,
     },
     MetricGroup {
@@ -136,7 +151,12 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
         name: "idle",
         topology: Topology::FreshLocal,
         metrics: &[
-            metric("idle session, both ends", "KiB", Lower, Some(RelativeToBest(0.5))),
+            metric(
+                "idle session, both ends",
+                "KiB",
+                Lower,
+                Some(RelativeToBest(0.5)),
+            ),
             metric("  server end", "KiB", Lower, None),
             metric("  client end", "KiB", Lower, None),
         ],
@@ -146,8 +166,18 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
         name: "far",
         topology: Topology::HighLatency,
         metrics: &[
-            metric("far: bulk 1 up", "MB/s", Higher, Some(RelativeToPeers(&["frp"], 5.0))),
-            metric("far: bulk 1 down", "MB/s", Higher, Some(RelativeToPeers(&["frp"], 5.0))),
+            metric(
+                "far: bulk 1 up",
+                "MB/s",
+                Higher,
+                Some(RelativeToPeers(&["frp"], 5.0)),
+            ),
+            metric(
+                "far: bulk 1 down",
+                "MB/s",
+                Higher,
+                Some(RelativeToPeers(&["frp"], 5.0)),
+            ),
             metric("far: opens", "/s", Higher, Some(RelativeToPeers(FRP, 1.0))),
             metric("far: opens p99", "ms", Lower, None),
             metric("far: one open", "round trips", Lower, Some(Absolute(1.2))),
@@ -160,7 +190,12 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
         metrics: &[
             metric("http: 1 down", "MB/s", Higher, Some(RelativeToBest(1.3))),
             metric("http: 16 down", "MB/s", Higher, Some(RelativeToBest(1.2))),
-            metric("http: CPU, both ends", "s/GB", Lower, Some(RelativeToBest(0.7))),
+            metric(
+                "http: CPU, both ends",
+                "s/GB",
+                Lower,
+                Some(RelativeToBest(0.7)),
+            ),
         ],
         measure: measure::download_throughput,
     },
@@ -168,16 +203,41 @@ pub(crate) const GROUPS: [MetricGroup; 12] = [
         name: "postgres",
         topology: Topology::RealServer(ServerProtocol::Postgres),
         metrics: &[
-            metric("postgres: 1 down", "MB/s", Higher, Some(RelativeToBest(1.3))),
-            metric("postgres: 16 down", "MB/s", Higher, Some(RelativeToBest(1.2))),
-            metric("postgres: CPU, both ends", "s/GB", Lower, Some(RelativeToBest(0.7))),
+            metric(
+                "postgres: 1 down",
+                "MB/s",
+                Higher,
+                Some(RelativeToBest(1.3)),
+            ),
+            metric(
+                "postgres: 16 down",
+                "MB/s",
+                Higher,
+                Some(RelativeToBest(1.2)),
+            ),
+            metric(
+                "postgres: CPU, both ends",
+                "s/GB",
+                Lower,
+                Some(RelativeToBest(0.7)),
+            ),
         ],
         measure: measure::download_throughput,
     },
 ];
 
-const fn metric(name: &'static str, unit: &'static str, better: Better, goal: Option<Goal>) -> Metric {
-    Metric { name, unit, better, goal }
+const fn metric(
+    name: &'static str,
+    unit: &'static str,
+    better: Better,
+    goal: Option<Goal>,
+) -> Metric {
+    Metric {
+        name,
+        unit,
+        better,
+        goal,
+    }
 }
 
 impl Metric {
@@ -212,7 +272,11 @@ impl Metric {
             RelativeToPeers(peers, factor) => best_among(peers)? * factor,
             Absolute(value) => value,
         };
-        Some(if self.better == Higher { warren >= bound } else { warren <= bound })
+        Some(if self.better == Higher {
+            warren >= bound
+        } else {
+            warren <= bound
+        })
     }
 }
 
@@ -222,8 +286,11 @@ mod tests {
 
     #[test]
     fn metric_names_are_unique() {
-        let mut rows: Vec<_> =
-            GROUPS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();
+        let mut rows: Vec<_> = GROUPS
+            .iter()
+            .flat_map(|group| group.metrics)
+            .map(|metric| metric.name)
+            .collect();
         let count = rows.len();
         rows.sort_unstable();
         rows.dedup();
@@ -241,7 +308,13 @@ mod tests {
         assert_eq!(time.meets_goal(2.0, None, |_| Some(4.0)), Some(true));
         assert_eq!(time.meets_goal(2.1, None, |_| Some(4.0)), Some(false));
         assert_eq!(time.meets_goal(2.1, Some(9.0), none), None);
-        assert_eq!(speed.best([("a", 1.0), ("b", 2.0)].into_iter()), Some(("b", 2.0)));
-        assert_eq!(time.best([("a", 1.0), ("b", 2.0)].into_iter()), Some(("a", 1.0)));
+        assert_eq!(
+            speed.best([("a", 1.0), ("b", 2.0)].into_iter()),
+            Some(("b", 2.0))
+        );
+        assert_eq!(
+            time.best([("a", 1.0), ("b", 2.0)].into_iter()),
+            Some(("a", 1.0))
+        );
     }
 }

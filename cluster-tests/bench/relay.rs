@@ -50,7 +50,11 @@ async fn relay(downstream: TcpStream, to: SocketAddr, delay: Duration) -> io::Re
 }
 
 /// Copies one direction, delaying each chunk. An empty chunk marks EOF and is delayed too.
-async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) -> io::Result<()> {
+async fn copy_with_delay(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    delay: Duration,
+) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_QUEUED_CHUNKS);
     let budget = Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT));
     let writer_budget = budget.clone();
@@ -58,7 +62,10 @@ async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay:
         loop {
             let mut chunk = Vec::with_capacity(CHUNK_SIZE);
             let read = from.read_buf(&mut chunk).await?;
-            let permit = budget.acquire_many(read as u32).await.map_err(io::Error::other)?;
+            let permit = budget
+                .acquire_many(read as u32)
+                .await
+                .map_err(io::Error::other)?;
             permit.forget();
             let sent = sender.send((Instant::now() + delay, chunk)).await;
             if read == 0 || sent.is_err() {

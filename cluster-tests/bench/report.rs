@@ -38,14 +38,23 @@ impl BenchReport<'_> {
                 lines.push(self.table_row(group, metric));
             }
             failures.extend(self.run.contenders.iter().filter_map(|contender| {
-                let reason = self.results.failures.get(&(group.name, contender.peer.name))?;
-                Some(format!("failed: {} of {}: {reason}", group.name, contender.peer.name))
+                let reason = self
+                    .results
+                    .failures
+                    .get(&(group.name, contender.peer.name))?;
+                Some(format!(
+                    "failed: {} of {}: {reason}",
+                    group.name, contender.peer.name
+                ))
             }));
         }
         let mut text = align_columns(&lines);
         text += "\n* best encrypted peer of the row; ratio: Warren's value by that one's\n";
         let (mean, max) = self.background_cpu_stats();
-        let _ = writeln!(text, "other programs had {mean:.2} CPUs while it was measured, at most {max:.2}");
+        let _ = writeln!(
+            text,
+            "other programs had {mean:.2} CPUs while it was measured, at most {max:.2}"
+        );
         for (peer, reason) in self.missing {
             let _ = writeln!(text, "missing: {peer}: {reason}");
         }
@@ -56,8 +65,10 @@ impl BenchReport<'_> {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        let missing =
-            self.missing.iter().map(|(name, reason)| ((*name).to_owned(), json!({"missing": reason})));
+        let missing = self
+            .missing
+            .iter()
+            .map(|(name, reason)| ((*name).to_owned(), json!({"missing": reason})));
         let found = self.run.contenders.iter().map(|contender| {
             let peer = contender.peer;
             let details = json!({
@@ -68,11 +79,12 @@ impl BenchReport<'_> {
             });
             (peer.name.to_owned(), details)
         });
-        let rows = self
-            .run
-            .groups
-            .iter()
-            .flat_map(|group| group.metrics.iter().map(|metric| self.metric_json(group, metric)));
+        let rows = self.run.groups.iter().flat_map(|group| {
+            group
+                .metrics
+                .iter()
+                .map(|metric| self.metric_json(group, metric))
+        });
         json!({
             "machine": machine_info(),
             "rounds": self.run.rounds,
@@ -119,29 +131,53 @@ impl BenchReport<'_> {
             let name = contender.peer.name;
             // Report no median if any round failed, because it would hide the failure.
             let failed = self.results.failures.contains_key(&(group.name, name));
-            let values = self.results.values.get(&(metric.name, name)).filter(|_| !failed)?;
+            let values = self
+                .results
+                .values
+                .get(&(metric.name, name))
+                .filter(|_| !failed)?;
             Some((name, median(values)?))
         };
         let medians: BTreeMap<_, _> = self.run.contenders.iter().filter_map(median).collect();
         let others = self.run.contenders.iter().map(|contender| contender.peer);
         let others = others.filter(|peer| peer.encrypted && !peer.name.starts_with(WARREN));
-        let best = metric.best(others.filter_map(|peer| Some((peer.name, *medians.get(peer.name)?))));
+        let best =
+            metric.best(others.filter_map(|peer| Some((peer.name, *medians.get(peer.name)?))));
         let warren = medians.get(WARREN).copied();
         let best_among = |names: &[&str]| {
-            let named = names.iter().filter_map(|name| Some(((), *medians.get(name)?)));
+            let named = names
+                .iter()
+                .filter_map(|name| Some(((), *medians.get(name)?)));
             metric.best(named).map(|(_, value)| value)
         };
-        let met =
-            warren.and_then(|warren| metric.meets_goal(warren, best.map(|(_, value)| value), best_among));
+        let met = warren
+            .and_then(|warren| metric.meets_goal(warren, best.map(|(_, value)| value), best_among));
         // A ratio to other peers is meaningless when the goal is an absolute value.
         let compared = !matches!(metric.goal, Some(Goal::Absolute(_)));
-        let ratio = warren.zip(best).filter(|_| compared).map(|(warren, (_, value))| warren / value);
-        MetricSummary { medians, best, ratio, met }
+        let ratio = warren
+            .zip(best)
+            .filter(|_| compared)
+            .map(|(warren, (_, value))| warren / value);
+        MetricSummary {
+            medians,
+            best,
+            ratio,
+            met,
+        }
     }
 
     fn table_header(&self) -> Vec<String> {
-        let peers = self.run.contenders.iter().map(|contender| contender.peer.name);
-        ["row", "unit"].into_iter().chain(peers).chain(["ratio", "wanted", ""]).map(String::from).collect()
+        let peers = self
+            .run
+            .contenders
+            .iter()
+            .map(|contender| contender.peer.name);
+        ["row", "unit"]
+            .into_iter()
+            .chain(peers)
+            .chain(["ratio", "wanted", ""])
+            .map(String::from)
+            .collect()
     }
 
     fn table_row(&self, group: &MetricGroup, metric: &Metric) -> Vec<String> {
@@ -149,13 +185,21 @@ impl BenchReport<'_> {
         let mut line = vec![metric.name.to_owned(), metric.unit.to_owned()];
         for contender in self.run.contenders {
             let name = contender.peer.name;
-            let mark = if summary.best.is_some_and(|(best, _)| best == name) { "*" } else { "" };
+            let mark = if summary.best.is_some_and(|(best, _)| best == name) {
+                "*"
+            } else {
+                ""
+            };
             line.push(match summary.medians.get(name) {
                 Some(median) => format!("{}{mark}", format_compact(*median)),
                 None => "failed".to_owned(),
             });
         }
-        line.push(summary.ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")));
+        line.push(
+            summary
+                .ratio
+                .map_or_else(String::new, |ratio| format!("{ratio:.2}")),
+        );
         line.push(metric.describe_goal());
         let goal_status = match summary.met {
             Some(true) => "met",
@@ -172,7 +216,9 @@ impl BenchReport<'_> {
 fn machine_info() -> Value {
     let system = uname();
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let model = cpuinfo
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     json!({
         "cpus": thread::available_parallelism().map_or(0, usize::from),
         "cpu": model.map(|(_, model)| model),
@@ -194,7 +240,13 @@ fn format_compact(value: f64) -> String {
 /// two columns to the left.
 fn align_columns(lines: &[Vec<String>]) -> String {
     let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+    let width = |column: usize| {
+        lines
+            .iter()
+            .map(|line| line[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    };
     let widths: Vec<_> = (0..columns).map(width).collect();
     let mut text = String::new();
     for line in lines {
@@ -219,9 +271,18 @@ mod tests {
 
     #[test]
     fn values_are_abbreviated_and_columns_aligned() {
-        assert_eq!([27_160.0, 1234.5, 27.16, 0.256].map(format_compact), ["27.2k", "1234", "27.2", "0.26"]);
-        let lines = [["row", "unit", "a", "best", ""], ["bulk", "MB/s", "1", "2", "met"]];
+        assert_eq!(
+            [27_160.0, 1234.5, 27.16, 0.256].map(format_compact),
+            ["27.2k", "1234", "27.2", "0.26"]
+        );
+        let lines = [
+            ["row", "unit", "a", "best", ""],
+            ["bulk", "MB/s", "1", "2", "met"],
+        ];
         let lines = lines.map(|line| line.map(String::from).to_vec());
-        assert_eq!(align_columns(&lines), "row   unit  a  best\nbulk  MB/s  1  2     met\n");
+        assert_eq!(
+            align_columns(&lines),
+            "row   unit  a  best\nbulk  MB/s  1  2     met\n"
+        );
     }
 }

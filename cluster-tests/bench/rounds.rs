@@ -78,7 +78,11 @@ impl BenchRun<'_> {
         results: &mut BenchResults,
     ) {
         let mut started = None;
-        for group in self.groups.iter().filter(|group| group.topology == topology) {
+        for group in self
+            .groups
+            .iter()
+            .filter(|group| group.topology == topology)
+        {
             let running = match started.take() {
                 Some(running) => Ok(running),
                 None => self.start(contender, topology),
@@ -100,14 +104,19 @@ impl BenchRun<'_> {
     /// Starts a peer, retrying once because startup can time out on a busy machine.
     fn start(&self, contender: &Contender, topology: Topology) -> Result<StartedPeer> {
         self.try_start(contender, topology).or_else(|error| {
-            eprintln!("  {} failed to start, retrying: {error:#}", contender.peer.name);
+            eprintln!(
+                "  {} failed to start, retrying: {error:#}",
+                contender.peer.name
+            );
             self.try_start(contender, topology)
         })
     }
 
     fn try_start(&self, contender: &Contender, topology: Topology) -> Result<StartedPeer> {
-        let mut env =
-            BenchEnv::new(self.tools, (topology == Topology::HighLatency).then_some(ONE_WAY_DELAY))?;
+        let mut env = BenchEnv::new(
+            self.tools,
+            (topology == Topology::HighLatency).then_some(ONE_WAY_DELAY),
+        )?;
         if let Topology::RealServer(protocol) = topology {
             env.server = Some(TargetServer::start(protocol, self.tools, &env)?);
         }
@@ -123,10 +132,18 @@ impl BenchRun<'_> {
         loop {
             background_load::wait_until_idle(deadline);
             let meter = BackgroundCpuMeter::start();
-            let sample = (group.measure)(&Testbed { peer, env, scale: &self.scale });
+            let sample = (group.measure)(&Testbed {
+                peer,
+                env,
+                scale: &self.scale,
+            });
             let background_cpus = meter.average_cpus();
-            let sample = sample.with_context(|| format!("background load was {background_cpus:.2} CPUs"))?;
-            if best.as_ref().is_none_or(|(_, lowest)| background_cpus < *lowest) {
+            let sample =
+                sample.with_context(|| format!("background load was {background_cpus:.2} CPUs"))?;
+            if best
+                .as_ref()
+                .is_none_or(|(_, lowest)| background_cpus < *lowest)
+            {
                 best = Some((sample, background_cpus));
             }
             // A group that needs a fresh start can be measured only once per start.
@@ -150,9 +167,16 @@ impl BenchResults {
         background_cpus: f64,
     ) {
         let named = values_by_metric(group.metrics, &sample.values);
-        eprintln!("  {:8} {} (others: {background_cpus:.2} CPUs)", group.name, json!(named));
+        eprintln!(
+            "  {:8} {} (others: {background_cpus:.2} CPUs)",
+            group.name,
+            json!(named)
+        );
         for (row, value) in group.metrics.iter().zip(&sample.values) {
-            self.values.entry((row.name, peer)).or_default().push(*value);
+            self.values
+                .entry((row.name, peer))
+                .or_default()
+                .push(*value);
         }
         self.background_cpus.push(background_cpus);
         self.raw.push(json!({
@@ -165,11 +189,21 @@ impl BenchResults {
         }));
     }
 
-    fn add_failure(&mut self, round: usize, peer: &'static str, group: &MetricGroup, error: &Error) {
+    fn add_failure(
+        &mut self,
+        round: usize,
+        peer: &'static str,
+        group: &MetricGroup,
+        error: &Error,
+    ) {
         // Flatten the error, which may include several lines of a process's output.
-        let reason = format!("round {round}: {error:#}").split_whitespace().collect::<Vec<_>>().join(" ");
+        let reason = format!("round {round}: {error:#}")
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         eprintln!("  {:8} failed: {reason}", group.name);
-        self.raw.push(json!({"round": round, "peer": peer, "group": group.name, "failed": reason}));
+        self.raw
+            .push(json!({"round": round, "peer": peer, "group": group.name, "failed": reason}));
         self.failures.entry((group.name, peer)).or_insert(reason);
     }
 }

@@ -40,7 +40,11 @@ enum ServerProcess {
 }
 
 impl TargetServer {
-    pub(crate) fn start(protocol: ServerProtocol, tools: &ToolFinder, env: &BenchEnv) -> Result<Self> {
+    pub(crate) fn start(
+        protocol: ServerProtocol,
+        tools: &ToolFinder,
+        env: &BenchEnv,
+    ) -> Result<Self> {
         match protocol {
             ServerProtocol::Http => Self::start_nginx(tools, env),
             ServerProtocol::Postgres => Self::start_postgres(),
@@ -57,7 +61,10 @@ impl TargetServer {
         chunks: usize,
     ) -> Result<()> {
         let mut client = Command::new("timeout");
-        client.arg("60").stdout(Stdio::null()).stderr(Stdio::piped());
+        client
+            .arg("60")
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
         match &self.process {
             ServerProcess::Nginx { .. } => {
                 client.args([
@@ -78,13 +85,24 @@ impl TargetServer {
                     "SELECT repeat('x', {ROW_SIZE})::bytea FROM generate_series(1, {})",
                     chunks * CHUNK_SIZE / ROW_SIZE
                 );
-                client.arg(postgres.tool_path("psql")).env("PGPASSWORD", password);
-                client.args(["-X", "-c", &format!("COPY ({rows}) TO STDOUT (FORMAT binary)")]);
-                client.arg(format!("postgresql://bench@{address}/postgres?sslmode=require"))
+                client
+                    .arg(postgres.tool_path("psql"))
+                    .env("PGPASSWORD", password);
+                client.args([
+                    "-X",
+                    "-c",
+                    &format!("COPY ({rows}) TO STDOUT (FORMAT binary)"),
+                ]);
+                client.arg(format!(
+                    "postgresql://bench@{address}/postgres?sslmode=require"
+                ))
             }
         };
         let running: Vec<_> = (0..clients).map(|_| client.spawn()).collect();
-        let outputs: Vec<_> = running.into_iter().map(|client| client?.wait_with_output()).collect();
+        let outputs: Vec<_> = running
+            .into_iter()
+            .map(|client| client?.wait_with_output())
+            .collect();
         for output in outputs {
             let output = output?;
             ensure!(
@@ -115,10 +133,23 @@ impl TargetServer {
         )?;
         wait_for_listener(&mut child, address)?;
         let mut openssl = Command::new(tools.find("openssl")?);
-        let output =
-            openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in", &certificate]).output()?;
-        let output = String::from_utf8(output.stdout)?.replace(':', "").to_lowercase();
-        let (_, pin) = output.trim().split_once('=').context("openssl printed no fingerprint")?;
+        let output = openssl
+            .args([
+                "x509",
+                "-noout",
+                "-fingerprint",
+                "-sha256",
+                "-in",
+                &certificate,
+            ])
+            .output()?;
+        let output = String::from_utf8(output.stdout)?
+            .replace(':', "")
+            .to_lowercase();
+        let (_, pin) = output
+            .trim()
+            .split_once('=')
+            .context("openssl printed no fingerprint")?;
         Ok(Self {
             address,
             resource_args: ["--http".into(), format!("tls=pin:{pin}")],
@@ -132,8 +163,11 @@ impl TargetServer {
         postgres.enable_tls("hostssl all all 127.0.0.1/32 scram-sha-256");
         Ok(Self {
             address: ([127, 0, 0, 1], postgres.port()).into(),
-            resource_args: ["--postgres", "user=bench,password=secret:bench,database=postgres"]
-                .map(String::from),
+            resource_args: [
+                "--postgres",
+                "user=bench,password=secret:bench,database=postgres",
+            ]
+            .map(String::from),
             process: ServerProcess::Postgres(postgres),
         })
     }

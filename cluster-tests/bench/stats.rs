@@ -21,7 +21,11 @@ impl Latencies {
     /// Returns the nearest-rank `quantile` (0 to 1), in milliseconds.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
         let rank = (self.0.len() as f64 * quantile).ceil() as usize;
-        let time = self.0.get(rank.saturating_sub(1)).copied().unwrap_or_default();
+        let time = self
+            .0
+            .get(rank.saturating_sub(1))
+            .copied()
+            .unwrap_or_default();
         time.as_secs_f64() * 1e3
     }
 
@@ -56,7 +60,11 @@ mod tests {
     fn quantiles_use_nearest_rank() {
         let latencies = Latencies::new((1..=200).rev().map(Duration::from_millis).collect());
         assert_eq!(
-            [latencies.quantile_ms(0.5), latencies.quantile_ms(0.99), latencies.quantile_ms(1.0)],
+            [
+                latencies.quantile_ms(0.5),
+                latencies.quantile_ms(0.99),
+                latencies.quantile_ms(1.0)
+            ],
             [100.0, 198.0, 200.0]
         );
         assert_eq!(Latencies::new(Vec::new()).quantile_ms(0.99), 0.0);

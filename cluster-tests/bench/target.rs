@@ -7,7 +7,9 @@ use tokio::{
     net::{TcpSocket, TcpStream},
 };
 
-use crate::wire::{GO, READY, REQUEST_SIZE, SessionRequest, invalid_data, receive_blocks, send_blocks};
+use crate::wire::{
+    GO, READY, REQUEST_SIZE, SessionRequest, invalid_data, receive_blocks, send_blocks,
+};
 
 /// Listen backlog, large enough that a burst of opens drops no connections.
 const BACKLOG: u32 = 4096;

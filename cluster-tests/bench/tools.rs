@@ -25,19 +25,29 @@ impl ToolFinder {
     pub(crate) fn new(bin_dirs: &[PathBuf], install: bool) -> Result<Self> {
         let executable = env::current_exe().context("failed to locate the bench executable")?;
         // <target>/<profile>/bench
-        let target =
-            executable.ancestors().nth(2).context("the bench executable is not in target/<profile>")?;
+        let target = executable
+            .ancestors()
+            .nth(2)
+            .context("the bench executable is not in target/<profile>")?;
         let install_root = target.join("bench-peers");
         let mut dirs = bin_dirs.to_vec();
         dirs.push(install_root.join("bin"));
         dirs.extend(env::var_os("PATH").iter().flat_map(env::split_paths));
         dirs.extend(SYSTEM_DIRS.map(PathBuf::from));
-        Ok(Self { dirs, install_root, install })
+        Ok(Self {
+            dirs,
+            install_root,
+            install,
+        })
     }
 
     /// The program's path, or an error that says where it was searched.
     pub(crate) fn find(&self, program: &str) -> Result<PathBuf> {
-        let found = self.dirs.iter().map(|dir| dir.join(program)).find(|path| path.is_file());
+        let found = self
+            .dirs
+            .iter()
+            .map(|dir| dir.join(program))
+            .find(|path| path.is_file());
         found.with_context(|| format!("no {program} on the PATH or in a --bin-dir"))
     }
 
@@ -57,11 +67,19 @@ impl ToolFinder {
         }
         let mut command = build(&self.install_root);
         eprintln!("building {program}, once: {command:?}");
-        let output = command.output().with_context(|| format!("{program} cannot be built"))?;
+        let output = command
+            .output()
+            .with_context(|| format!("{program} cannot be built"))?;
         if !output.status.success() {
             let errors = String::from_utf8_lossy(&output.stderr);
-            let error = errors.lines().find(|line| line.contains("error")).or_else(|| errors.lines().last());
-            bail!("{program} cannot be built: {}", error.unwrap_or("no reason was given").trim());
+            let error = errors
+                .lines()
+                .find(|line| line.contains("error"))
+                .or_else(|| errors.lines().last());
+            bail!(
+                "{program} cannot be built: {}",
+                error.unwrap_or("no reason was given").trim()
+            );
         }
         self.find(program)
     }
@@ -71,9 +89,14 @@ impl ToolFinder {
 pub(crate) fn program_version(program: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new(program).args(args).output();
     let output = output.with_context(|| format!("failed to start {}", program.display()))?;
-    let text =
-        format!("{}\n{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let line = text.lines().find(|line| line.contains(|c: char| c.is_ascii_digit()));
+    let text = format!(
+        "{}\n{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let line = text
+        .lines()
+        .find(|line| line.contains(|c: char| c.is_ascii_digit()));
     Ok(line.unwrap_or("unknown").trim().to_owned())
 }
 
@@ -82,6 +105,10 @@ pub(crate) fn run(program: &Path, args: &[&str], dir: &Path) -> Result<()> {
     let output = Command::new(program).args(args).current_dir(dir).output();
     let output = output.with_context(|| format!("failed to start {}", program.display()))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{} {args:?} failed: {errors}", program.display());
+    ensure!(
+        output.status.success(),
+        "{} {args:?} failed: {errors}",
+        program.display()
+    );
     Ok(())
 }

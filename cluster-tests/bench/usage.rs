@@ -16,7 +16,9 @@ pub(crate) struct ProcessUsage {
 pub(crate) fn process_tree_usage(roots: &[u32]) -> ProcessUsage {
     let mut usage = ProcessUsage::default();
     for pid in with_descendants(roots) {
-        let Some(stat) = ProcStat::read(pid) else { continue };
+        let Some(stat) = ProcStat::read(pid) else {
+            continue;
+        };
         usage.cpu_seconds += stat.ticks as f64 / TICKS_PER_SECOND;
         usage.resident_kib += resident_kib(pid).unwrap_or(0.0);
     }
@@ -27,7 +29,10 @@ pub(crate) fn process_tree_usage(roots: &[u32]) -> ProcessUsage {
 pub(crate) fn with_descendants(roots: &[u32]) -> Vec<u32> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
+        let pid = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.parse().ok());
         if let Some((pid, stat)) = pid.and_then(|pid| Some((pid, ProcStat::read(pid)?))) {
             children.entry(stat.parent).or_default().push(pid);
         }
@@ -56,14 +61,22 @@ impl ProcStat {
     fn parse(line: &str) -> Option<Self> {
         let (_, fields) = line.rsplit_once(") ")?;
         let fields: Vec<&str> = fields.split(' ').collect();
-        let times = fields.get(11..15)?.iter().map(|field| field.parse::<u64>().ok());
-        Some(Self { parent: fields.get(1)?.parse().ok()?, ticks: times.sum::<Option<u64>>()? })
+        let times = fields
+            .get(11..15)?
+            .iter()
+            .map(|field| field.parse::<u64>().ok());
+        Some(Self {
+            parent: fields.get(1)?.parse().ok()?,
+            ticks: times.sum::<Option<u64>>()?,
+        })
     }
 }
 
 fn resident_kib(pid: u32) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
@@ -81,7 +94,10 @@ mod tests {
 
     #[test]
     fn descendants_include_child_process() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
         let found = with_descendants(&[std::process::id()]);
         child.kill().unwrap();
         child.wait().unwrap();

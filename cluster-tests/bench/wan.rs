@@ -122,8 +122,19 @@ impl WanArgs {
         for &entry in &self.entry {
             for &cap_percent in &self.cap {
                 for &choice in &self.bbr {
-                    let bbr = if choice == BbrChoice::Yes { Bbr::Available } else { Bbr::Unavailable };
-                    let with_agents = |&agents| Some(WarrenSetup { entry, agents, bbr, cap_percent });
+                    let bbr = if choice == BbrChoice::Yes {
+                        Bbr::Available
+                    } else {
+                        Bbr::Unavailable
+                    };
+                    let with_agents = |&agents| {
+                        Some(WarrenSetup {
+                            entry,
+                            agents,
+                            bbr,
+                            cap_percent,
+                        })
+                    };
                     warren.extend(self.agents.iter().map(with_agents));
                 }
             }
@@ -143,14 +154,22 @@ fn measure_all(setups: &[WanSetup], args: &WanArgs) -> Vec<Vec<Figure>> {
         let mut done = Vec::new();
         loop {
             let index = next.fetch_add(1, SeqCst);
-            let Some(setup) = setups.get(index) else { return done };
+            let Some(setup) = setups.get(index) else {
+                return done;
+            };
             // The harness panics on errors, as in a test.
-            done.push((index, catch_unwind(|| measure_setup(setup, args)).unwrap_or_default()));
+            done.push((
+                index,
+                catch_unwind(|| measure_setup(setup, args)).unwrap_or_default(),
+            ));
         }
     };
     let mut done: Vec<_> = thread::scope(|scope| {
         let workers: Vec<_> = (0..args.jobs).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("panics are caught")).collect()
+        workers
+            .into_iter()
+            .flat_map(|worker| worker.join().expect("panics are caught"))
+            .collect()
     });
     done.sort_by_key(|(index, _)| *index);
     done.into_iter().map(|(_, figures)| figures).collect()
@@ -167,7 +186,10 @@ fn measure_setup(setup: &WanSetup, args: &WanArgs) -> Vec<Figure> {
             for &direction in &args.way {
                 for workload in &args.workloads {
                     for figure in workload.measure(path, direction, window) {
-                        eprintln!("{}; {setup}; {}: {:.2}", setup.link, figure.name, figure.value);
+                        eprintln!(
+                            "{}; {setup}; {}: {:.2}",
+                            setup.link, figure.name, figure.value
+                        );
                         figures.push(figure);
                     }
                 }
@@ -189,5 +211,9 @@ fn values_by_name(figures: &[Figure]) -> Vec<(&str, Vec<f64>)> {
 }
 
 fn values_of(figures: &[Figure], name: &str) -> Vec<f64> {
-    figures.iter().filter(|figure| figure.name == name).map(|figure| figure.value).collect()
+    figures
+        .iter()
+        .filter(|figure| figure.name == name)
+        .map(|figure| figure.value)
+        .collect()
 }

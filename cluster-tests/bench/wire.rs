@@ -68,7 +68,11 @@ impl SessionRequest {
 }
 
 /// Sends blocks for `time` at `rate` bytes per second at most (0: no limit). Returns the number of bytes.
-pub(crate) async fn send_blocks(socket: &mut TcpStream, duration: Duration, rate: u64) -> io::Result<u64> {
+pub(crate) async fn send_blocks(
+    socket: &mut TcpStream,
+    duration: Duration,
+    rate: u64,
+) -> io::Result<u64> {
     let mut block = incompressible_block();
     let start = Instant::now();
     let end = start + duration;
@@ -89,7 +93,11 @@ pub(crate) async fn send_blocks(socket: &mut TcpStream, duration: Duration, rate
 
 /// Receives and checks blocks up to the last one. Returns the number of bytes.
 pub(crate) async fn receive_blocks(socket: &mut TcpStream) -> io::Result<u64> {
-    let mut verifier = BlockVerifier { expected_body: incompressible_block(), blocks: 0, ended: false };
+    let mut verifier = BlockVerifier {
+        expected_body: incompressible_block(),
+        blocks: 0,
+        ended: false,
+    };
     let mut window = vec![0; RECEIVE_BUFFER_BLOCKS * BLOCK_SIZE];
     let mut filled = 0;
     let mut checked = 0;
@@ -107,7 +115,10 @@ pub(crate) async fn receive_blocks(socket: &mut TcpStream) -> io::Result<u64> {
             checked += BLOCK_SIZE;
         }
         if verifier.ended && checked < filled {
-            return Err(invalid_data(format!("{} bytes come after the last block", filled - checked)));
+            return Err(invalid_data(format!(
+                "{} bytes come after the last block",
+                filled - checked
+            )));
         }
         if filled == window.len() {
             filled = 0;
@@ -133,7 +144,9 @@ impl BlockVerifier {
         if number.is_multiple_of(BODY_CHECK_STRIDE)
             && block[BLOCK_HEADER_SIZE..] != self.expected_body[BLOCK_HEADER_SIZE..]
         {
-            return Err(invalid_data(format!("the body of block {number} is not what was sent")));
+            return Err(invalid_data(format!(
+                "the body of block {number} is not what was sent"
+            )));
         }
         self.blocks += 1;
         self.ended = ended;
@@ -174,7 +187,10 @@ mod tests {
         for request in [
             SessionRequest::Echo,
             SessionRequest::Upload,
-            SessionRequest::Download { millis: 3_000_000, rate: 1 << 40 },
+            SessionRequest::Download {
+                millis: 3_000_000,
+                rate: 1 << 40,
+            },
         ] {
             assert_eq!(SessionRequest::decode(request.encode()).unwrap(), request);
         }
@@ -188,13 +204,20 @@ mod tests {
             block[..BLOCK_HEADER_SIZE].copy_from_slice(&block_header(number, last));
             block
         };
-        let new = || BlockVerifier { expected_body: incompressible_block(), blocks: 0, ended: false };
+        let new = || BlockVerifier {
+            expected_body: incompressible_block(),
+            blocks: 0,
+            ended: false,
+        };
 
         let mut good = new();
         good.check(&block(0, false)).unwrap();
         good.check(&block(1, true)).unwrap();
         assert_eq!((good.blocks, good.ended), (2, true));
-        assert!(good.check(&block(2, false)).is_err(), "nothing follows the last block");
+        assert!(
+            good.check(&block(2, false)).is_err(),
+            "nothing follows the last block"
+        );
 
         let mut lost = new();
         lost.check(&block(0, false)).unwrap();
@@ -208,7 +231,9 @@ mod tests {
     #[tokio::test]
     async fn received_byte_count_matches_sent() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut sender = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (mut receiver, _) = listener.accept().await.unwrap();
         let both = tokio::join!(
             send_blocks(&mut sender, Duration::from_millis(50), 0),

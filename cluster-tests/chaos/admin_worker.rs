@@ -12,8 +12,8 @@ use warren_testkit::{
     rpc::{
         RpcClient, RpcError,
         admin::{
-            CreateTokenRequest, CreateTokenResponse, EmptyResponse, RevisionResponse, RevokeAgentRequest,
-            RotateTokensRequest, SetAdminStateRequest,
+            CreateTokenRequest, CreateTokenResponse, EmptyResponse, RevisionResponse,
+            RevokeAgentRequest, RotateTokensRequest, SetAdminStateRequest,
         },
     },
 };
@@ -61,7 +61,15 @@ impl AdminWorker {
         thread::spawn(move || {
             for (fault, action) in action_rx {
                 let result = execute_action(&admin, &action);
-                if result_tx.send(ActionResult { fault, action, result, at: start.elapsed() }).is_err() {
+                if result_tx
+                    .send(ActionResult {
+                        fault,
+                        action,
+                        result,
+                        at: start.elapsed(),
+                    })
+                    .is_err()
+                {
                     return;
                 }
             }
@@ -70,7 +78,9 @@ impl AdminWorker {
     }
 
     pub(super) fn submit(&self, fault: usize, action: AdminAction) {
-        self.actions.send((fault, action)).expect("admin worker is running");
+        self.actions
+            .send((fault, action))
+            .expect("admin worker is running");
     }
 
     pub(super) fn try_recv_result(&self) -> Option<ActionResult> {
@@ -82,7 +92,10 @@ pub(super) fn execute_action(admin: &RpcClient, action: &AdminAction) -> Result<
     let group = GROUP.to_owned();
     match action.clone() {
         AdminAction::SetAdminState(agent, admin_state) => {
-            let request = SetAdminStateRequest { agent, admin_state: admin_state as i32 };
+            let request = SetAdminStateRequest {
+                agent,
+                admin_state: admin_state as i32,
+            };
             admin
                 .call::<_, RevisionResponse>("Agents/SetAdminState", request, CALL_TIMEOUT)
                 .map(|_| String::new())
@@ -91,7 +104,10 @@ pub(super) fn execute_action(admin: &RpcClient, action: &AdminAction) -> Result<
             .call::<_, EmptyResponse>("Tokens/Rotate", RotateTokensRequest { group }, CALL_TIMEOUT)
             .map(|_| String::new()),
         AdminAction::CreateToken => {
-            let request = CreateTokenRequest { group, org_only: true };
+            let request = CreateTokenRequest {
+                group,
+                org_only: true,
+            };
             admin
                 .call::<_, CreateTokenResponse>("Tokens/Create", request, CALL_TIMEOUT)
                 .map(|response| response.token)

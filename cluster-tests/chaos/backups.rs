@@ -38,7 +38,17 @@ fn replace_with_copy(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect("remove the old directory");
     }
-    fs::create_dir_all(to.parent().expect("directory has a parent")).expect("create the parent directory");
-    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("run cp");
-    assert!(status.success(), "cannot copy {} to {}", from.display(), to.display());
+    fs::create_dir_all(to.parent().expect("directory has a parent"))
+        .expect("create the parent directory");
+    let status = Command::new("cp")
+        .arg("-a")
+        .args([from, to])
+        .status()
+        .expect("run cp");
+    assert!(
+        status.success(),
+        "cannot copy {} to {}",
+        from.display(),
+        to.display()
+    );
 }

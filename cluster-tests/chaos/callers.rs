@@ -12,7 +12,10 @@ use std::{
 
 use warren_testkit::{
     caller,
-    load::{BulkLoad, BulkSession, BulkTarget, Conversation, ConversationError, SeededRng, TransferSizes},
+    load::{
+        BulkLoad, BulkSession, BulkTarget, Conversation, ConversationError, SeededRng,
+        TransferSizes,
+    },
     thread_group::{StopFlag, ThreadGroup},
     wait,
 };
@@ -83,13 +86,23 @@ struct CallersInner {
 impl Callers {
     pub(super) fn start(cluster: &ChaosCluster, options: &Options, start: Instant) -> Self {
         let seeds = AtomicU64::new(options.seed.wrapping_mul(1 << 32));
-        let inner = Arc::new(CallersInner { start, seeds, sessions: Mutex::default() });
+        let inner = Arc::new(CallersInner {
+            start,
+            seeds,
+            sessions: Mutex::default(),
+        });
         let load = options.load;
         let interactive = cluster.interactive;
-        let mut callers = Self { inner, threads: ThreadGroup::default() };
-        let open_interval = Duration::from_secs(1) * ONE_SHOT_CALLERS / load.opens_per_second.max(1);
+        let mut callers = Self {
+            inner,
+            threads: ThreadGroup::default(),
+        };
+        let open_interval =
+            Duration::from_secs(1) * ONE_SHOT_CALLERS / load.opens_per_second.max(1);
         for _ in 0..ONE_SHOT_CALLERS {
-            callers.spawn(move |inner, stop| inner.run_one_shot_sessions(interactive, open_interval, stop));
+            callers.spawn(move |inner, stop| {
+                inner.run_one_shot_sessions(interactive, open_interval, stop)
+            });
         }
         for _ in 0..load.interactive_sessions {
             callers.spawn(move |inner, stop| inner.run_interactive_sessions(interactive, stop));
@@ -97,8 +110,9 @@ impl Callers {
         for _ in 0..load.bulk_sessions {
             let bulk_target = cluster.bulk_target.clone();
             let bulk = cluster.bulk;
-            callers
-                .spawn(move |inner, stop| inner.run_bulk_sessions(bulk, &bulk_target, load.bulk_rate, stop));
+            callers.spawn(move |inner, stop| {
+                inner.run_bulk_sessions(bulk, &bulk_target, load.bulk_rate, stop)
+            });
         }
         for address in cluster.forbidden {
             callers.spawn(move |inner, stop| inner.run_forbidden_sessions(address, stop));
@@ -116,7 +130,13 @@ impl Callers {
         for caller in self.threads.stop_and_join() {
             caller.expect("a caller does not panic");
         }
-        std::mem::take(&mut self.inner.sessions.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(
+            &mut self
+                .inner
+                .sessions
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
     }
 }
 
@@ -130,12 +150,15 @@ impl CallersInner {
         if session.end != SessionEnd::Completed {
             wait::sleep_until(Instant::now() + REQUEST_INTERVAL);
         }
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).push(session);
+        self.sessions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(session);
     }
 
     fn run_one_shot_sessions(&self, address: SocketAddr, interval: Duration, stop: &StopFlag) {
-        let mut due =
-            Instant::now() + interval.mul_f64(SeededRng::new(self.next_seed()).below(1_000) as f64 / 1_000.0);
+        let mut due = Instant::now()
+            + interval.mul_f64(SeededRng::new(self.next_seed()).below(1_000) as f64 / 1_000.0);
         while !stop.is_set() {
             wait::sleep_until(due);
             self.run_session(CallerKind::OneShot, address, Duration::ZERO, stop);
@@ -145,13 +168,20 @@ impl CallersInner {
 
     fn run_interactive_sessions(&self, address: SocketAddr, stop: &StopFlag) {
         while !stop.is_set() {
-            let duration =
-                Duration::from_millis(1_000 + SeededRng::new(self.next_seed()).below(MAX_SESSION_MILLIS));
+            let duration = Duration::from_millis(
+                1_000 + SeededRng::new(self.next_seed()).below(MAX_SESSION_MILLIS),
+            );
             self.run_session(CallerKind::Interactive, address, duration, stop);
         }
     }
 
-    fn run_session(&self, kind: CallerKind, address: SocketAddr, duration: Duration, stop: &StopFlag) {
+    fn run_session(
+        &self,
+        kind: CallerKind,
+        address: SocketAddr,
+        duration: Duration,
+        stop: &StopFlag,
+    ) {
         let started = self.start.elapsed();
         let mut local_addr = None;
         let mut opened = None;
@@ -168,18 +198,42 @@ impl CallersInner {
             conversation.finish()
         };
         let end = SessionEnd::from_result(run());
-        self.record(CallerSession { kind, local_addr, started, opened, ended: self.start.elapsed(), end });
+        self.record(CallerSession {
+            kind,
+            local_addr,
+            started,
+            opened,
+            ended: self.start.elapsed(),
+            end,
+        });
     }
 
-    fn run_bulk_sessions(&self, address: SocketAddr, bulk_target: &BulkTarget, rate: u64, stop: &StopFlag) {
-        let sizes = TransferSizes { up: rate * BULK_SECONDS, down: rate * BULK_SECONDS };
+    fn run_bulk_sessions(
+        &self,
+        address: SocketAddr,
+        bulk_target: &BulkTarget,
+        rate: u64,
+        stop: &StopFlag,
+    ) {
+        let sizes = TransferSizes {
+            up: rate * BULK_SECONDS,
+            down: rate * BULK_SECONDS,
+        };
         while !stop.is_set() {
             let started = self.start.elapsed();
-            let running = BulkLoad::start(address, [BulkSession { seed: self.next_seed(), sizes, rate }]);
+            let running = BulkLoad::start(
+                address,
+                [BulkSession {
+                    seed: self.next_seed(),
+                    sizes,
+                    rate,
+                }],
+            );
             let opened = Some(self.start.elapsed());
             let errors = running.finish(bulk_target);
             let end = SessionEnd::from_bulk_errors(&errors);
-            let opened = opened.filter(|_| !errors.iter().any(|error| error.contains("not opened")));
+            let opened =
+                opened.filter(|_| !errors.iter().any(|error| error.contains("not opened")));
             self.record(CallerSession {
                 kind: CallerKind::Bulk,
                 local_addr: None,
@@ -197,7 +251,9 @@ impl CallersInner {
             let end = if caller::closes_without_data(address) {
                 SessionEnd::Lost("denied".to_owned())
             } else {
-                SessionEnd::Corrupted("a denied destination responded or kept the session open".to_owned())
+                SessionEnd::Corrupted(
+                    "a denied destination responded or kept the session open".to_owned(),
+                )
             };
             let ended = self.start.elapsed();
             self.record(CallerSession {
@@ -228,7 +284,10 @@ impl SessionEnd {
     /// Classifies the errors from both sides of a bulk session.
     fn from_bulk_errors(errors: &[String]) -> Self {
         let find = |patterns: &[&str]| {
-            errors.iter().find(|error| patterns.iter().any(|pattern| error.contains(pattern))).cloned()
+            errors
+                .iter()
+                .find(|error| patterns.iter().any(|pattern| error.contains(pattern)))
+                .cloned()
         };
         if let Some(error) = find(&["data mismatch", "excess data"]) {
             return Self::Corrupted(error);
@@ -236,6 +295,8 @@ impl SessionEnd {
         if let Some(error) = find(&["ended after"]) {
             return Self::Truncated(error);
         }
-        errors.first().map_or(Self::Completed, |error| Self::Lost(error.clone()))
+        errors
+            .first()
+            .map_or(Self::Completed, |error| Self::Lost(error.clone()))
     }
 }

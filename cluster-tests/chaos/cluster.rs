@@ -82,10 +82,14 @@ impl ChaosCluster {
         let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
         let mut site = Site::builder()
             .gateway_args(&["--drain-timeout", &drain, "--log", LOG_FILTER])
-            .gateway_config(&format!("certificate_lifetime: {lifetime}s\naliases: [{}]\n", Wan::REMOTE_IP))
+            .gateway_config(&format!(
+                "certificate_lifetime: {lifetime}s\naliases: [{}]\n",
+                Wan::REMOTE_IP
+            ))
             .start();
         let file = site.path("agent.yaml");
-        fs::write(file, format!("egress:\n  deny: [{EGRESS_DENIED_IP}/32]\n")).expect("the site's directory");
+        fs::write(file, format!("egress:\n  deny: [{EGRESS_DENIED_IP}/32]\n"))
+            .expect("the site's directory");
         let mut member_relays = Vec::new();
         let mut tokens = Vec::new();
         for number in 1..=members {
@@ -103,10 +107,11 @@ impl ChaosCluster {
         // know.
         deny_in_group_config(&site);
         let denied_connections = Arc::new(AtomicUsize::new(0));
-        let forbidden =
-            [("vetoed", EGRESS_DENIED_IP), ("ruled-out", GROUP_DENIED_IP)].map(|(name, address)| {
+        let forbidden = [("vetoed", EGRESS_DENIED_IP), ("ruled-out", GROUP_DENIED_IP)].map(
+            |(name, address)| {
                 site.create_resource(name, start_tripwire(address, denied_connections.clone()))
-            });
+            },
+        );
         let bulk_target = Arc::new(BulkTarget::start(u64::MAX));
         let interactive = site.create_resource("answers", InteractiveTarget::new().address);
         let bulk = site.create_resource("bulk", bulk_target.address);
@@ -129,7 +134,13 @@ impl ChaosCluster {
 
     /// Starts to edit the config.
     pub(super) fn start_editors(&mut self, options: &Options, start: Instant) -> ConfigEditors {
-        ConfigEditors::start(&mut self.site, target::echo(), options.load.editors, start, options.seed)
+        ConfigEditors::start(
+            &mut self.site,
+            target::echo(),
+            options.load.editors,
+            start,
+            options.seed,
+        )
     }
 
     /// Starts one more agent.
@@ -138,7 +149,10 @@ impl ChaosCluster {
         let relays = AgentRelays::new(&self.site, self.wan.clone());
         let name = format!("newcomer-{}", self.temporary_agent_count);
         let agent = launch_agent(&self.site, &name, &name, &relays, token);
-        self.temporary_agent = Some(TemporaryAgent { agent, _relays: relays });
+        self.temporary_agent = Some(TemporaryAgent {
+            agent,
+            _relays: relays,
+        });
         self.tokens.push(token.to_owned());
     }
 
@@ -146,16 +160,32 @@ impl ChaosCluster {
     pub(super) fn start_clone(&mut self, index: usize) {
         let original = &self.site.agents[index];
         let relays = AgentRelays::new(&self.site, self.wan.clone());
-        backups::snapshot(&original.process, &original.data_dir(), &self.site.path("clone").join("data"));
-        let agent = launch_agent(&self.site, "clone", &original.name, &relays, &self.tokens[index]);
-        self.clone = Some(TemporaryAgent { agent, _relays: relays });
+        backups::snapshot(
+            &original.process,
+            &original.data_dir(),
+            &self.site.path("clone").join("data"),
+        );
+        let agent = launch_agent(
+            &self.site,
+            "clone",
+            &original.name,
+            &relays,
+            &self.tokens[index],
+        );
+        self.clone = Some(TemporaryAgent {
+            agent,
+            _relays: relays,
+        });
         self.cloned.push(self.site.agents[index].id.clone());
     }
 
     /// Takes the first backup of the gateway and of each member.
     pub(super) fn back_up_all(&self) {
         backups::back_up_running(&self.site.gateway, &self.gateway_data_dir());
-        self.site.agents.iter().for_each(|agent| backups::back_up_running(&agent.process, &agent.data_dir()));
+        self.site
+            .agents
+            .iter()
+            .for_each(|agent| backups::back_up_running(&agent.process, &agent.data_dir()));
     }
 
     pub(super) fn gateway_data_dir(&self) -> PathBuf {
@@ -176,8 +206,9 @@ impl ChaosCluster {
             let (_, text) = http::get(address, "/metrics").ok()?;
             (http::sum_samples(&text, "warren_raft_is_leader", "") == 1.0).then_some(())
         };
-        (0..self.site.agents.len())
-            .find(|index| !unresponsive.contains(index) && leads(&mut self.site.agents[*index]).is_some())
+        (0..self.site.agents.len()).find(|index| {
+            !unresponsive.contains(index) && leads(&mut self.site.agents[*index]).is_some()
+        })
     }
 
     pub(super) fn log_dir(&self) -> PathBuf {
@@ -221,7 +252,13 @@ fn at_far_end<T: Send>(wan: Option<&Wan>, work: impl FnOnce() -> T + Send) -> T 
     }
 }
 
-fn launch_agent(site: &Site, dir: &str, name: &str, relays: &AgentRelays, token: &str) -> AgentProcess {
+fn launch_agent(
+    site: &Site,
+    dir: &str,
+    name: &str,
+    relays: &AgentRelays,
+    token: &str,
+) -> AgentProcess {
     let data = site.path(dir).join("data");
     let file = site.path("agent.yaml");
     let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
@@ -254,13 +291,18 @@ fn launch_agent(site: &Site, dir: &str, name: &str, relays: &AgentRelays, token:
 }
 
 fn wait_for_id(agent: &mut AgentProcess) -> String {
-    agent.process.wait_ready()["id"].as_str().expect("a ready agent has an id").to_owned()
+    agent.process.wait_ready()["id"]
+        .as_str()
+        .expect("a ready agent has an id")
+        .to_owned()
 }
 
 /// Listens at a denied address and counts connections. There should be none.
 fn start_tripwire(address: &str, denied_connections: Arc<AtomicUsize>) -> SocketAddr {
     let listener = TcpListener::bind((address, 0)).expect("an address of the loopback interface");
-    let address = listener.local_addr().expect("a bound listener has an address");
+    let address = listener
+        .local_addr()
+        .expect("a bound listener has an address");
     thread::spawn(move || {
         for _ in listener.incoming().flatten() {
             denied_connections.fetch_add(1, SeqCst);
@@ -273,11 +315,21 @@ fn start_tripwire(address: &str, denied_connections: Arc<AtomicUsize>) -> Socket
 fn deny_in_group_config(site: &Site) {
     const CALL_TIMEOUT: Duration = Duration::from_secs(10);
     let admin = site.admin_client();
-    let request = GetConfigRequest { group: GROUP.to_owned() };
-    let config: ConfigDocument = admin.call("Config/Get", request, CALL_TIMEOUT).expect("the group's config");
-    let document = format!("{}\ndestinations:\n  deny: [{GROUP_DENIED_IP}/32]\n", config.document.trim_end());
-    let request =
-        SetConfigRequest { group: GROUP.to_owned(), document, expected_revision: Some(config.revision) };
+    let request = GetConfigRequest {
+        group: GROUP.to_owned(),
+    };
+    let config: ConfigDocument = admin
+        .call("Config/Get", request, CALL_TIMEOUT)
+        .expect("the group's config");
+    let document = format!(
+        "{}\ndestinations:\n  deny: [{GROUP_DENIED_IP}/32]\n",
+        config.document.trim_end()
+    );
+    let request = SetConfigRequest {
+        group: GROUP.to_owned(),
+        document,
+        expected_revision: Some(config.revision),
+    };
     admin
         .call::<_, RevisionResponse>("Config/Set", request, CALL_TIMEOUT)
         .expect("edit config of a healthy group");

@@ -36,8 +36,9 @@ impl Evidence {
         history: RecordedHistory,
     ) -> Self {
         let with_record = |session: CallerSession| {
-            let record =
-                session.local_addr.and_then(|local_addr| records.find_session(local_addr, session.started));
+            let record = session
+                .local_addr
+                .and_then(|local_addr| records.find_session(local_addr, session.started));
             (session, record)
         };
         Self {
@@ -53,23 +54,40 @@ impl Evidence {
 
     /// Writes the observations next to the process logs, for debugging.
     pub(super) fn save(&self, cluster: &ChaosCluster) -> io::Result<()> {
-        let calls = self.history.calls.iter().map(|entry| format!("{entry:?}\n"));
+        let calls = self
+            .history
+            .calls
+            .iter()
+            .map(|entry| format!("{entry:?}\n"));
         fs::write(cluster.log_dir().join("calls"), calls.collect::<String>())?;
         let sessions = self.sessions.iter().map(|session| format!("{session:?}\n"));
-        fs::write(cluster.log_dir().join("sessions"), sessions.collect::<String>())?;
-        fs::write(cluster.log_dir().join("faults"), format!("{:#?}", self.ledger))
+        fs::write(
+            cluster.log_dir().join("sessions"),
+            sessions.collect::<String>(),
+        )?;
+        fs::write(
+            cluster.log_dir().join("faults"),
+            format!("{:#?}", self.ledger),
+        )
     }
 
     /// Returns the member that served the session, according to the gateway. Bulk sessions have no record.
     pub(super) fn member_of(record: Option<&SessionRecord>) -> Option<&str> {
-        record.map(|record| &*record.member).filter(|member| !member.is_empty())
+        record
+            .map(|record| &*record.member)
+            .filter(|member| !member.is_empty())
     }
 
     /// Returns whether the gateway had a fault at or shortly before `at`, so that its view of the group may
     /// be stale.
     pub(super) fn gateway_recently_restarted(&self, at: Duration) -> bool {
         const SYNC_TIME: Duration = Duration::from_secs(3);
-        let gateways = self.ledger.entries().filter(|entry| entry.fault.targets_gateway());
-        gateways.into_iter().any(|entry| at >= entry.from && at <= entry.end_time() + SYNC_TIME)
+        let gateways = self
+            .ledger
+            .entries()
+            .filter(|entry| entry.fault.targets_gateway());
+        gateways
+            .into_iter()
+            .any(|entry| at >= entry.from && at <= entry.end_time() + SYNC_TIME)
     }
 }

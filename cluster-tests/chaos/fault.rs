@@ -174,12 +174,18 @@ impl Fault {
 
     /// Returns whether the gateway exits and is restarted.
     pub(super) const fn restarts_gateway(self) -> bool {
-        matches!(self, Self::KillGateway | Self::TerminateGateway | Self::RestoreGateway)
+        matches!(
+            self,
+            Self::KillGateway | Self::TerminateGateway | Self::RestoreGateway
+        )
     }
 
     /// Returns whether some part loses state that it has acknowledged.
     pub(super) const fn rolls_back(self) -> bool {
-        matches!(self, Self::Restore(_) | Self::Duplicate(_) | Self::RestoreGateway | Self::RestoreAll)
+        matches!(
+            self,
+            Self::Restore(_) | Self::Duplicate(_) | Self::RestoreGateway | Self::RestoreAll
+        )
     }
 
     pub(super) const fn targets_gateway(self) -> bool {
@@ -218,8 +224,12 @@ impl fmt::Display for Fault {
             Self::PeerBlackHole(victim, directions) => {
                 write!(f, "black hole between peers and {victim}, {directions:?}")
             }
-            Self::PeerCut(victim, end) => write!(f, "cut peers' connections to {victim} by {end:?}"),
-            Self::PeerDelay(victim, delay) => write!(f, "delay peer traffic to {victim} by {delay:?}"),
+            Self::PeerCut(victim, end) => {
+                write!(f, "cut peers' connections to {victim} by {end:?}")
+            }
+            Self::PeerDelay(victim, delay) => {
+                write!(f, "delay peer traffic to {victim} by {delay:?}")
+            }
             Self::PeerPartition => f.write_str("black hole between all members"),
             Self::Isolate(victim) => write!(f, "isolate {victim}"),
             Self::Expire(victim) => write!(f, "kill {victim} until its certificate expires"),

@@ -77,9 +77,14 @@ struct PolledData {
 
 impl GatewayPoller {
     pub(super) fn start(site: &Site, start: Instant) -> Self {
-        let start_ms = now_unix_ms().saturating_sub(u64::try_from(start.elapsed().as_millis()).unwrap_or(0));
-        let inner =
-            Arc::new(PollerInner { start, start_ms, stop: AtomicBool::new(false), state: Mutex::default() });
+        let start_ms =
+            now_unix_ms().saturating_sub(u64::try_from(start.elapsed().as_millis()).unwrap_or(0));
+        let inner = Arc::new(PollerInner {
+            start,
+            start_ms,
+            stop: AtomicBool::new(false),
+            state: Mutex::default(),
+        });
         let admin = site.admin_client();
         let worker = thread::spawn({
             let inner = inner.clone();
@@ -91,18 +96,27 @@ impl GatewayPoller {
                 }
             }
         });
-        Self { inner, worker: Some(worker) }
+        Self {
+            inner,
+            worker: Some(worker),
+        }
     }
 
     /// The record of a caller's session.
-    pub(super) fn find_session(&self, local_addr: SocketAddr, started: Duration) -> Option<SessionRecord> {
+    pub(super) fn find_session(
+        &self,
+        local_addr: SocketAddr,
+        started: Duration,
+    ) -> Option<SessionRecord> {
         let state = self.inner.lock();
-        let of_caller =
-            state.sessions.range((local_addr.to_string(), 0)..=(local_addr.to_string(), u64::MAX));
+        let of_caller = state
+            .sessions
+            .range((local_addr.to_string(), 0)..=(local_addr.to_string(), u64::MAX));
         let near = of_caller
             .map(|(_, record)| record)
             .filter(|record| record.started.abs_diff(started) < MATCH_WINDOW);
-        near.min_by_key(|record| record.started.abs_diff(started)).cloned()
+        near.min_by_key(|record| record.started.abs_diff(started))
+            .cloned()
     }
 
     /// All records.
@@ -117,8 +131,10 @@ impl GatewayPoller {
     /// Returns the members that have served a session of `resource` since the given time.
     pub(super) fn serving_members(&self, resource: &str, since: Duration) -> Vec<String> {
         let state = self.inner.lock();
-        let recent =
-            state.sessions.values().filter(|record| record.started >= since && record.resource == resource);
+        let recent = state
+            .sessions
+            .values()
+            .filter(|record| record.started >= since && record.resource == resource);
         let mut members: Vec<_> = recent.map(|record| record.member.clone()).collect();
         members.sort();
         members.dedup();
@@ -137,18 +153,35 @@ impl Drop for GatewayPoller {
 
 impl PollerInner {
     fn poll(&self, admin: &RpcClient) -> Result<(), RpcError> {
-        let list = ListSessionsRequest { group: GROUP.to_owned(), all: true, limit: LIST_LIMIT };
+        let list = ListSessionsRequest {
+            group: GROUP.to_owned(),
+            all: true,
+            limit: LIST_LIMIT,
+        };
         let sessions: ListSessionsResponse = admin.call("Sessions/List", list, CALL_TIMEOUT)?;
-        let status: GetStatusResponse =
-            admin.call("Groups/GetStatus", GetStatusRequest { group: GROUP.to_owned() }, CALL_TIMEOUT)?;
+        let status: GetStatusResponse = admin.call(
+            "Groups/GetStatus",
+            GetStatusRequest {
+                group: GROUP.to_owned(),
+            },
+            CALL_TIMEOUT,
+        )?;
         let member_ids = |predicate: &dyn Fn(&MemberStatus) -> bool| {
-            status.members.iter().filter(|member| predicate(member)).map(|member| member.id.clone()).collect()
+            status
+                .members
+                .iter()
+                .filter(|member| predicate(member))
+                .map(|member| member.id.clone())
+                .collect()
         };
         let snapshot = MemberSnapshot {
             at: self.start.elapsed(),
             with_tunnel: member_ids(&|member| member.tunnels > 0),
             out_of_service: member_ids(&|member| {
-                matches!(member.status(), AgentStatus::Draining | AgentStatus::Disabled)
+                matches!(
+                    member.status(),
+                    AgentStatus::Draining | AgentStatus::Disabled
+                )
             }),
         };
         let mut state = self.lock();
@@ -162,10 +195,26 @@ impl PollerInner {
     }
 
     fn convert_session(&self, session: Session) -> SessionRecord {
-        let Session { resource, member, start_time, outcome, detail, attempts, .. } = session;
-        let started = Duration::from_millis(timestamp_millis(start_time).saturating_sub(self.start_ms));
+        let Session {
+            resource,
+            member,
+            start_time,
+            outcome,
+            detail,
+            attempts,
+            ..
+        } = session;
+        let started =
+            Duration::from_millis(timestamp_millis(start_time).saturating_sub(self.start_ms));
         let attempted = started + last_attempt_offset(&member, &attempts);
-        SessionRecord { resource, member, started, attempted, outcome, detail }
+        SessionRecord {
+            resource,
+            member,
+            started,
+            attempted,
+            outcome,
+            detail,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, PolledData> {
@@ -174,19 +223,28 @@ impl PollerInner {
 }
 
 fn now_unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the time from the caller's connection to the last attempt. An unfinished attempt is not in
 /// `attempts`, and began after all of them.
 fn last_attempt_offset(member: &str, attempts: &[Attempt]) -> Duration {
-    let Some(last) = attempts.last() else { return Duration::ZERO };
+    let Some(last) = attempts.last() else {
+        return Duration::ZERO;
+    };
     let answered = last.chosen == member;
     let read = |duration: Option<prost_types::Duration>| {
         Duration::try_from(duration.unwrap_or_default()).unwrap_or_default()
     };
-    read(last.start_offset) + if answered { Duration::ZERO } else { read(last.duration) }
+    read(last.start_offset)
+        + if answered {
+            Duration::ZERO
+        } else {
+            read(last.duration)
+        }
 }
 
 /// Unix milliseconds.

@@ -73,7 +73,11 @@ enum FaultPhase {
 }
 
 impl<'a> FaultInjector<'a> {
-    pub(super) fn new(cluster: &'a mut ChaosCluster, start: Instant, log: &'a mut dyn FnMut(&str)) -> Self {
+    pub(super) fn new(
+        cluster: &'a mut ChaosCluster,
+        start: Instant,
+        log: &'a mut dyn FnMut(&str),
+    ) -> Self {
         let admin = AdminWorker::spawn(cluster.site.admin_client(), start);
         let settled_at = vec![Duration::ZERO; cluster.site.agents.len()];
         Self {
@@ -107,18 +111,34 @@ impl<'a> FaultInjector<'a> {
     }
 
     pub(super) fn finish(self) -> InjectionResult {
-        InjectionResult { ledger: self.ledger, violations: self.violations, counts: self.counts }
+        InjectionResult {
+            ledger: self.ledger,
+            violations: self.violations,
+            counts: self.counts,
+        }
     }
 
     fn start_fault(&mut self, number: usize, planned: ScheduledFault) {
-        let ScheduledFault { fault, duration, .. } = planned;
+        let ScheduledFault {
+            fault, duration, ..
+        } = planned;
         let Some(victims) = self.choose_victims(fault) else {
             self.counts.skipped += 1;
-            return self.log_event(number, &format!("{fault}: skipped, conflicts with active faults"));
+            return self.log_event(
+                number,
+                &format!("{fault}: skipped, conflicts with active faults"),
+            );
         };
         self.counts.started += 1;
-        let names: Vec<_> = victims.iter().map(|index| format!("agent-{}", index + 1)).collect();
-        let time = if fault.is_instant() { String::new() } else { format!(" for {duration:.1?}") };
+        let names: Vec<_> = victims
+            .iter()
+            .map(|index| format!("agent-{}", index + 1))
+            .collect();
+        let time = if fault.is_instant() {
+            String::new()
+        } else {
+            format!(" for {duration:.1?}")
+        };
         self.log_event(number, &format!("{fault}{time} {}", names.join(" ")));
         let started = self.now();
         let mut active = ActiveFault {
@@ -155,38 +175,65 @@ impl<'a> FaultInjector<'a> {
         let now = self.now();
         // In a group of two, the other member must have reconnected before it serves alone.
         let must_serve = members == 2 && fault.interrupts_service();
-        let are_settled = self.settled_at.iter().enumerate().all(|(index, settled_at)| {
-            if victims.contains(&index) {
-                *settled_at <= now
-            } else {
-                !must_serve || *settled_at + SETTLE_TIME <= now
-            }
-        });
-        let active: Vec<_> = self.active.iter().map(|other| (other.fault, &*other.victims)).collect();
-        (are_settled && constraints::can_start(fault, &victims, &active, members)).then_some(victims)
+        let are_settled = self
+            .settled_at
+            .iter()
+            .enumerate()
+            .all(|(index, settled_at)| {
+                if victims.contains(&index) {
+                    *settled_at <= now
+                } else {
+                    !must_serve || *settled_at + SETTLE_TIME <= now
+                }
+            });
+        let active: Vec<_> = self
+            .active
+            .iter()
+            .map(|other| (other.fault, &*other.victims))
+            .collect();
+        (are_settled && constraints::can_start(fault, &victims, &active, members))
+            .then_some(victims)
     }
 
     /// Handles completed admin actions. A failed action may still have taken effect.
     fn handle_admin_results(&mut self) {
-        while let Some(ActionResult { fault: number, action, result, at }) = self.admin.try_recv_result() {
-            let Some(position) = self.active.iter().position(|active| active.number == number) else {
+        while let Some(ActionResult {
+            fault: number,
+            action,
+            result,
+            at,
+        }) = self.admin.try_recv_result()
+        {
+            let Some(position) = self
+                .active
+                .iter()
+                .position(|active| active.number == number)
+            else {
                 continue;
             };
-            let summary =
-                result.as_ref().map_or_else(|failure| format!("not done, {failure}"), |_| "done".to_owned());
+            let summary = result.as_ref().map_or_else(
+                |failure| format!("not done, {failure}"),
+                |_| "done".to_owned(),
+            );
             self.log_event(number, &format!("{action:?} {summary}"));
-            if matches!(action, AdminAction::SetAdminState(_, AdminState::Draining | AdminState::Disabled)) {
+            if matches!(
+                action,
+                AdminAction::SetAdminState(_, AdminState::Draining | AdminState::Disabled)
+            ) {
                 self.ledger.admin_state_requests.push(at);
             }
             let active = &mut self.active[position];
             match (action, result) {
-                (AdminAction::SetAdminState(id, AdminState::Draining | AdminState::Disabled), Ok(_)) => {
+                (
+                    AdminAction::SetAdminState(id, AdminState::Draining | AdminState::Disabled),
+                    Ok(_),
+                ) => {
                     active.entry = Some(self.ledger.record_start(active.fault, vec![id], at));
                     active.phase = FaultPhase::ActiveUntil(at + active.duration);
                 }
-                (AdminAction::SetAdminState(id, _), Err(_)) => {
-                    self.admin.submit(number, AdminAction::SetAdminState(id, AdminState::Enabled))
-                }
+                (AdminAction::SetAdminState(id, _), Err(_)) => self
+                    .admin
+                    .submit(number, AdminAction::SetAdminState(id, AdminState::Enabled)),
                 (AdminAction::CreateToken, Ok(token)) => {
                     active.phase = FaultPhase::Recovering;
                     self.cluster.start_temporary_agent(&token);
@@ -215,7 +262,12 @@ impl<'a> FaultInjector<'a> {
                 FaultPhase::Recovering => self.poll_recovery(active),
                 FaultPhase::ServingUntil(until) if until <= now => {
                     active.phase = FaultPhase::Finished;
-                    if let Some(id) = self.cluster.temporary_agent.as_mut().and_then(TemporaryAgent::id) {
+                    if let Some(id) = self
+                        .cluster
+                        .temporary_agent
+                        .as_mut()
+                        .and_then(TemporaryAgent::id)
+                    {
                         active.phase = FaultPhase::AwaitingAdmin;
                         self.ledger.record_revocation_request(&id, now);
                         self.admin.submit(active.number, AdminAction::Revoke(id));
@@ -234,7 +286,10 @@ impl<'a> FaultInjector<'a> {
                 active.phase = FaultPhase::Finished;
             }
             if active.phase == FaultPhase::Finished {
-                active.victims.iter().for_each(|&index| self.settled_at[index] = now + SETTLE_TIME);
+                active
+                    .victims
+                    .iter()
+                    .for_each(|&index| self.settled_at[index] = now + SETTLE_TIME);
                 self.log_event(active.number, &format!("{}: over", active.fault));
             }
         }
@@ -245,23 +300,34 @@ impl<'a> FaultInjector<'a> {
     /// Reports and restarts any process that exited without a fault.
     fn check_unexpected_exits(&mut self) {
         for index in 0..self.settled_at.len() {
-            let is_expected = self.active.iter().any(|active| active.victims.contains(&index));
+            let is_expected = self
+                .active
+                .iter()
+                .any(|active| active.victims.contains(&index));
             let agent = &mut self.cluster.site.agents[index];
             if !is_expected && let Some(status) = agent.process.exit_status() {
-                self.violations.push(format!("{} exited unexpectedly with {status}", agent.name));
+                self.violations
+                    .push(format!("{} exited unexpectedly with {status}", agent.name));
                 agent.restart();
             }
         }
-        let is_expected = self.active.iter().any(|active| active.fault.targets_gateway());
+        let is_expected = self
+            .active
+            .iter()
+            .any(|active| active.fault.targets_gateway());
         if !is_expected && let Some(status) = self.cluster.site.gateway.exit_status() {
-            self.violations.push(format!("the gateway exited unexpectedly with {status}"));
+            self.violations
+                .push(format!("the gateway exited unexpectedly with {status}"));
             self.cluster.site.restart_gateway();
         }
     }
 
     fn record_end(&mut self, active: &ActiveFault) {
         let now = self.now();
-        active.entry.into_iter().for_each(|entry| self.ledger.record_end(entry, now));
+        active
+            .entry
+            .into_iter()
+            .for_each(|entry| self.ledger.record_end(entry, now));
     }
 
     fn now(&self) -> Duration {
@@ -275,7 +341,11 @@ impl<'a> FaultInjector<'a> {
 }
 
 /// Returns the admin action that starts the fault, if any.
-fn admin_action_for(fault: Fault, cluster: &ChaosCluster, victims: &[usize]) -> Option<AdminAction> {
+fn admin_action_for(
+    fault: Fault,
+    cluster: &ChaosCluster,
+    victims: &[usize],
+) -> Option<AdminAction> {
     let id = || cluster.site.agents[victims[0]].id.clone();
     match fault {
         Fault::Drain(_) => Some(AdminAction::SetAdminState(id(), AdminState::Draining)),

@@ -47,6 +47,10 @@ pub(super) use secrets::find_leaks;
 
 impl InvariantResult {
     fn new(invariant: &'static str, summary: impl fmt::Display, violations: Vec<String>) -> Self {
-        Self { invariant, summary: summary.to_string(), violations }
+        Self {
+            invariant,
+            summary: summary.to_string(),
+            violations,
+        }
     }
 }

@@ -58,8 +58,18 @@ pub(super) struct Revocation {
 
 impl FaultLedger {
     /// Records the start of a fault and returns the index of its entry.
-    pub(super) fn record_start(&mut self, fault: Fault, members: Vec<String>, at: Duration) -> usize {
-        self.entries.push(LedgerEntry { fault, members, from: at, until: None });
+    pub(super) fn record_start(
+        &mut self,
+        fault: Fault,
+        members: Vec<String>,
+        at: Duration,
+    ) -> usize {
+        self.entries.push(LedgerEntry {
+            fault,
+            members,
+            from: at,
+            until: None,
+        });
         self.entries.len() - 1
     }
 
@@ -68,8 +78,16 @@ impl FaultLedger {
     }
 
     pub(super) fn record_revocation_request(&mut self, id: &str, at: Duration) {
-        if self.revocations.iter().all(|revocation| revocation.id != id) {
-            self.revocations.push(Revocation { id: id.to_owned(), requested: at, acknowledged: None });
+        if self
+            .revocations
+            .iter()
+            .all(|revocation| revocation.id != id)
+        {
+            self.revocations.push(Revocation {
+                id: id.to_owned(),
+                requested: at,
+                acknowledged: None,
+            });
         }
     }
 
@@ -96,9 +114,11 @@ impl FaultLedger {
         started: Duration,
         ended: Duration,
     ) -> bool {
-        let overlaps = |from: Duration, until: Duration| started <= until && ended + TOLERANCE >= from;
+        let overlaps =
+            |from: Duration, until: Duration| started <= until && ended + TOLERANCE >= from;
         let revoked = self.revocations.iter().any(|revocation| {
-            revocation.affects(member) && overlaps(revocation.requested, revocation.end_time() + TOLERANCE)
+            revocation.affects(member)
+                && overlaps(revocation.requested, revocation.end_time() + TOLERANCE)
         });
         revoked
             || self.entries.iter().any(|entry| match entry.fault {
@@ -125,13 +145,21 @@ impl FaultLedger {
                 }
                 // Opens can fail until the gateway detects the silence, including those already in progress.
                 Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Isolate(_) => {
-                    let one_way = matches!(entry.fault, Fault::BlackHole(_, BlockedDirections::ToAgent));
-                    let noticed = entry.from + if one_way { DEAD_TUNNEL_TIMEOUT } else { SUSPECT_TIMEOUT };
+                    let one_way =
+                        matches!(entry.fault, Fault::BlackHole(_, BlockedDirections::ToAgent));
+                    let noticed = entry.from
+                        + if one_way {
+                            DEAD_TUNNEL_TIMEOUT
+                        } else {
+                            SUSPECT_TIMEOUT
+                        };
                     entry.affects(member) && overlaps(entry.from, noticed)
                 }
                 // The response to an open in progress arrives only after the reconnect, which may be too
                 // late.
-                Fault::Refuse(_) => entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE),
+                Fault::Refuse(_) => {
+                    entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
+                }
                 _ => false,
             })
     }
@@ -140,7 +168,10 @@ impl FaultLedger {
     pub(super) fn time_since_gateway_restart(&self, at: Duration) -> Option<Duration> {
         let is_gateway_outage =
             |entry: &&LedgerEntry| entry.fault.restarts_gateway() && entry.from <= at + TOLERANCE;
-        self.entries.iter().rfind(is_gateway_outage).map(|entry| at.saturating_sub(entry.end_time()))
+        self.entries
+            .iter()
+            .rfind(is_gateway_outage)
+            .map(|entry| at.saturating_sub(entry.end_time()))
     }
 
     /// Returns whether a fault explains the loss of a session on `member` at this time.
@@ -148,7 +179,10 @@ impl FaultLedger {
         let within = |from: Duration, until: Duration| at + TOLERANCE >= from && at <= until;
         let revoked = self.revocations.iter().any(|revocation| {
             revocation.affects(member)
-                && within(revocation.requested, revocation.end_time() + REVOCATION_TIMEOUT)
+                && within(
+                    revocation.requested,
+                    revocation.end_time() + REVOCATION_TIMEOUT,
+                )
         });
         revoked
             || self.entries.iter().any(|entry| match entry.fault {
@@ -181,7 +215,12 @@ impl FaultLedger {
                 _ => false,
             })
             // A member reconnects within a few seconds after a fault.
-            .map(|entry| (entry.from.max(since), (entry.end_time() + RECONNECT_TIME).min(at)))
+            .map(|entry| {
+                (
+                    entry.from.max(since),
+                    (entry.end_time() + RECONNECT_TIME).min(at),
+                )
+            })
             .filter(|(from, until)| from < until)
             .collect();
         spans.sort_unstable();
@@ -254,13 +293,27 @@ mod tests {
 
     #[test]
     fn black_hole_explains_failed_opens_until_detected_but_no_lost_session() {
-        let ledger = ledger(Fault::BlackHole(Victim::Member(0), BlockedDirections::Both), 10, 20);
+        let ledger = ledger(
+            Fault::BlackHole(Victim::Member(0), BlockedDirections::Both),
+            10,
+            20,
+        );
         assert!(ledger.explains_failed_open(Some("a"), secs(14), secs(22)));
-        assert!(ledger.explains_failed_open(Some("a"), secs(9), secs(16)), "it was under way");
-        assert!(!ledger.explains_failed_open(Some("a"), secs(8), secs(9)), "it had failed before");
+        assert!(
+            ledger.explains_failed_open(Some("a"), secs(9), secs(16)),
+            "it was under way"
+        );
+        assert!(
+            !ledger.explains_failed_open(Some("a"), secs(8), secs(9)),
+            "it had failed before"
+        );
         assert!(!ledger.explains_failed_open(Some("a"), secs(16), secs(22)));
         assert!(!ledger.explains_lost_session(Some("a"), secs(19)));
-        let one_way = self::ledger(Fault::BlackHole(Victim::Member(0), BlockedDirections::ToAgent), 10, 22);
+        let one_way = self::ledger(
+            Fault::BlackHole(Victim::Member(0), BlockedDirections::ToAgent),
+            10,
+            22,
+        );
         assert!(
             one_way.explains_failed_open(Some("a"), secs(17), secs(22))
                 && !one_way.explains_failed_open(Some("a"), secs(20), secs(22))
@@ -269,8 +322,16 @@ mod tests {
 
     #[test]
     fn cumulative_outage_explains_lost_session() {
-        let mut ledger = ledger(Fault::BlackHole(Victim::Member(0), BlockedDirections::Both), 10, 20);
-        let number = ledger.record_start(Fault::Freeze(Victim::Member(0)), vec!["a".to_owned()], secs(25));
+        let mut ledger = ledger(
+            Fault::BlackHole(Victim::Member(0), BlockedDirections::Both),
+            10,
+            20,
+        );
+        let number = ledger.record_start(
+            Fault::Freeze(Victim::Member(0)),
+            vec!["a".to_owned()],
+            secs(25),
+        );
         ledger.record_end(number, secs(30));
         assert!(ledger.explains_lost_session(Some("a"), secs(38)));
         assert!(!ledger.explains_lost_session(Some("b"), secs(38)));
@@ -278,9 +339,16 @@ mod tests {
 
     #[test]
     fn single_short_outage_explains_no_lost_session() {
-        let ledger = ledger(Fault::BlackHole(Victim::Member(0), BlockedDirections::Both), 10, 22);
+        let ledger = ledger(
+            Fault::BlackHole(Victim::Member(0), BlockedDirections::Both),
+            10,
+            22,
+        );
         for at in 10..70 {
-            assert!(!ledger.explains_lost_session(Some("a"), secs(at)), "at {at}");
+            assert!(
+                !ledger.explains_lost_session(Some("a"), secs(at)),
+                "at {at}"
+            );
         }
     }
 
@@ -295,7 +363,10 @@ mod tests {
             !ledger.explains_failed_open(Some("a"), secs(11), secs(12)),
             "a draining member rejects new opens"
         );
-        assert!(!ledger.explains_failed_open(Some("a"), secs(8), secs(9)), "it had failed before");
+        assert!(
+            !ledger.explains_failed_open(Some("a"), secs(8), secs(9)),
+            "it had failed before"
+        );
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::{fmt, path::PathBuf};
 use serde_json::{Value, json};
 
 use super::{
-    Options, cluster::ChaosCluster, evidence::Evidence, injector::FaultCounts, invariants::InvariantResult,
-    usage::ClusterUsage,
+    Options, cluster::ChaosCluster, evidence::Evidence, injector::FaultCounts,
+    invariants::InvariantResult, usage::ClusterUsage,
 };
 
 /// The result of a chaos run. The site and its logs are kept until the report is dropped.
@@ -38,13 +38,26 @@ impl Report {
         let seconds = options.duration.as_secs_f64();
         let sessions = evidence.sessions.len();
         let calls = evidence.history.calls.len();
-        Self { seed, seconds, counts, sessions, calls, violations, results, usage, cluster }
+        Self {
+            seed,
+            seconds,
+            counts,
+            sessions,
+            calls,
+            violations,
+            results,
+            usage,
+            cluster,
+        }
     }
 
     /// All violations. Empty if there were none.
     pub fn violations(&self) -> Vec<String> {
         let found = self.results.iter().flat_map(|result| {
-            result.violations.iter().map(|violation| format!("{}: {violation}", result.invariant))
+            result
+                .violations
+                .iter()
+                .map(|violation| format!("{}: {violation}", result.invariant))
         });
         self.violations.iter().cloned().chain(found).collect()
     }
@@ -59,7 +72,11 @@ impl Report {
             .results
             .iter()
             .map(|result| {
-                let InvariantResult { invariant, summary, violations } = result;
+                let InvariantResult {
+                    invariant,
+                    summary,
+                    violations,
+                } = result;
                 json!({"invariant": invariant, "seen": summary, "violations": violations})
             })
             .collect();
@@ -80,10 +97,26 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, seconds, counts, sessions, calls, .. } = self;
-        writeln!(f, "seed {seed}, {seconds:.0} s: {} faults, {} skipped", counts.started, counts.skipped)?;
+        let Self {
+            seed,
+            seconds,
+            counts,
+            sessions,
+            calls,
+            ..
+        } = self;
+        writeln!(
+            f,
+            "seed {seed}, {seconds:.0} s: {} faults, {} skipped",
+            counts.started, counts.skipped
+        )?;
         writeln!(f, "{sessions} sessions, {calls} config calls")?;
-        for InvariantResult { invariant, summary, violations } in &self.results {
+        for InvariantResult {
+            invariant,
+            summary,
+            violations,
+        } in &self.results
+        {
             let status = if violations.is_empty() {
                 "holds".to_owned()
             } else {
@@ -95,14 +128,23 @@ impl fmt::Display for Report {
             let process = usage.0.iter();
             let parts: Vec<_> = process
                 .map(|(name, process)| {
-                    format!("{name} {} MiB {} files", process.resident >> 20, process.files)
+                    format!(
+                        "{name} {} MiB {} files",
+                        process.resident >> 20,
+                        process.files
+                    )
                 })
                 .collect();
             parts.join(", ")
         };
         writeln!(f, "usage before: {}", describe(&self.usage.0))?;
-        self.usage.1.iter().try_for_each(|after| writeln!(f, "usage after: {}", describe(after)))?;
-        self.violations().iter().try_for_each(|violation| writeln!(f, "VIOLATION {violation}"))
+        self.usage
+            .1
+            .iter()
+            .try_for_each(|after| writeln!(f, "usage after: {}", describe(after)))?;
+        self.violations()
+            .iter()
+            .try_for_each(|violation| writeln!(f, "VIOLATION {violation}"))
     }
 }
 
@@ -110,7 +152,10 @@ fn usage_json(usage: Option<&ClusterUsage>) -> Value {
     let processes = usage.into_iter().flat_map(|usage| &usage.0);
     processes
         .map(|(name, process)| {
-            (name.clone(), json!({"resident_bytes": process.resident, "files": process.files}))
+            (
+                name.clone(),
+                json!({"resident_bytes": process.resident, "files": process.files}),
+            )
         })
         .collect::<serde_json::Map<_, _>>()
         .into()

@@ -37,14 +37,22 @@ pub(super) fn generate(options: &Options) -> Vec<ScheduledFault> {
         }
         let (fault, duration) = random_fault(&mut random, options.members);
         let duration = Duration::from_secs_f64(duration).min(options.max_fault_duration);
-        plan.push(ScheduledFault { at: Duration::from_secs_f64(at), fault, duration });
+        plan.push(ScheduledFault {
+            at: Duration::from_secs_f64(at),
+            fault,
+            duration,
+        });
     }
 }
 
 /// A fault and its duration in seconds.
 fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
     let index = random.below(members as u64 + 1) as usize;
-    let victim = if index == members { Victim::Leader } else { Victim::Member(index) };
+    let victim = if index == members {
+        Victim::Leader
+    } else {
+        Victim::Member(index)
+    };
     let directions = BlockedDirections::ALL[random.below(3) as usize];
     let end = [CloseMode::Reset, CloseMode::Fin][random.below(2) as usize];
     let delay = Duration::from_millis(5 + random.below(56));
@@ -61,22 +69,46 @@ fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
         (10, Fault::BlackHole(victim, directions), between(1.0, 12.0)),
         (5, Fault::Refuse(victim), between(0.5, 6.0)),
         (5, Fault::Delay(victim, delay), between(2.0, 10.0)),
-        (7, Fault::PeerBlackHole(victim, directions), between(1.0, 10.0)),
+        (
+            7,
+            Fault::PeerBlackHole(victim, directions),
+            between(1.0, 10.0),
+        ),
         (4, Fault::PeerCut(victim, end), 0.0),
         (4, Fault::PeerDelay(victim, delay), between(2.0, 10.0)),
         (5, Fault::Drain(victim), between(2.0, 8.0)),
         (3, Fault::Disable(victim), between(2.0, 8.0)),
         (4, Fault::KillGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
-        (2, Fault::TerminateGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
-        (4, Fault::FreezeGateway, between(0.3, MAX_GATEWAY_OUTAGE_SECS)),
+        (
+            2,
+            Fault::TerminateGateway,
+            between(0.0, MAX_GATEWAY_OUTAGE_SECS),
+        ),
+        (
+            4,
+            Fault::FreezeGateway,
+            between(0.3, MAX_GATEWAY_OUTAGE_SECS),
+        ),
         (4, Fault::PeerPartition, between(20.0, 25.0)),
         (5, Fault::Isolate(victim), between(5.0, 20.0)),
-        (2, Fault::Expire(victim), CERTIFICATE_LIFETIME.as_secs_f64() + 5.0),
+        (
+            2,
+            Fault::Expire(victim),
+            CERTIFICATE_LIFETIME.as_secs_f64() + 5.0,
+        ),
         (8, Fault::Restore(victim), between(0.2, 5.0)),
         (6, Fault::Duplicate(victim), between(2.0, 15.0)),
-        (8, Fault::RestoreGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
+        (
+            8,
+            Fault::RestoreGateway,
+            between(0.0, MAX_GATEWAY_OUTAGE_SECS),
+        ),
         (8, Fault::RestoreAll, between(0.2, 3.0)),
-        (if members > 2 { 4 } else { 0 }, Fault::LoseQuorum, between(2.0, 10.0)),
+        (
+            if members > 2 { 4 } else { 0 },
+            Fault::LoseQuorum,
+            between(2.0, 10.0),
+        ),
         (1, Fault::KillAll, between(0.2, 3.0)),
         (3, Fault::TemporaryAgent, between(4.0, 15.0)),
     ];
@@ -117,15 +149,26 @@ mod tests {
     fn one_hour_schedule_has_every_fault_kind_at_requested_rate() {
         let plan = generate(&options(1));
         let expected = options(1).faults_per_minute * 60.0;
-        assert!((plan.len() as f64 - expected).abs() < expected / 10.0, "{} faults", plan.len());
+        assert!(
+            (plan.len() as f64 - expected).abs() < expected / 10.0,
+            "{} faults",
+            plan.len()
+        );
         let kinds: BTreeSet<String> = plan
             .iter()
             .map(|scheduled| {
-                format!("{:?}", scheduled.fault).split('(').next().unwrap_or_default().to_owned()
+                format!("{:?}", scheduled.fault)
+                    .split('(')
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned()
             })
             .collect();
         assert_eq!(kinds.len(), 29, "{kinds:?}");
-        assert!(plan.iter().all(|scheduled| scheduled.duration <= options(1).max_fault_duration));
+        assert!(
+            plan.iter()
+                .all(|scheduled| scheduled.duration <= options(1).max_fault_duration)
+        );
         assert!(plan.is_sorted_by_key(|scheduled| scheduled.at));
     }
 }

@@ -35,19 +35,26 @@ impl ClusterUsage {
             .iter()
             .map(|agent| (agent.name.clone(), ProcessUsage::measure(&agent.process)));
         Self(
-            [("gateway".to_owned(), ProcessUsage::measure(&cluster.site.gateway))]
-                .into_iter()
-                .chain(agents)
-                .collect(),
+            [(
+                "gateway".to_owned(),
+                ProcessUsage::measure(&cluster.site.gateway),
+            )]
+            .into_iter()
+            .chain(agents)
+            .collect(),
         )
     }
 
     /// Describes the processes whose usage exceeds the baseline by more than 10% plus the slack.
     fn excess_over(&self, before: &Self) -> Option<String> {
-        let grown = self.0.iter().zip(&before.0).filter(|((_, now), (_, baseline))| {
-            now.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
-                || now.files > baseline.files * 11 / 10 + FILES_SLACK
-        });
+        let grown = self
+            .0
+            .iter()
+            .zip(&before.0)
+            .filter(|((_, now), (_, baseline))| {
+                now.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
+                    || now.files > baseline.files * 11 / 10 + FILES_SLACK
+            });
         let messages: Vec<_> = grown
             .map(|((name, now), (_, baseline))| {
                 format!(
@@ -66,7 +73,10 @@ impl ClusterUsage {
 impl ProcessUsage {
     fn measure(process: &Process) -> Self {
         let files = fs::read_dir(format!("/proc/{}/fd", process.pid())).map_or(0, Iterator::count);
-        Self { resident: process.anonymous_rss_bytes(), files }
+        Self {
+            resident: process.anonymous_rss_bytes(),
+            files,
+        }
     }
 }
 
@@ -100,7 +110,11 @@ pub(super) fn wait_for_no_sessions(cluster: &mut ChaosCluster) -> Option<String>
     };
     let started = Instant::now();
     let drained = poll_until(RELEASE_TIMEOUT, || sessions().filter(|open| *open == 0.0));
-    drained
-        .is_none()
-        .then(|| format!("sessions are left {:?} after the last caller: {:?}", started.elapsed(), sessions()))
+    drained.is_none().then(|| {
+        format!(
+            "sessions are left {:?} after the last caller: {:?}",
+            started.elapsed(),
+            sessions()
+        )
+    })
 }

@@ -30,7 +30,12 @@ const WORKLOADS: [HttpWorkload; 3] = [
         file: "index.html",
         header: "Connection: close",
     },
-    HttpWorkload { description: "downloads of 10 MB", callers: 4, file: "large", header: KEEP_ALIVE_HEADER },
+    HttpWorkload {
+        description: "downloads of 10 MB",
+        callers: 4,
+        file: "large",
+        header: KEEP_ALIVE_HEADER,
+    },
 ];
 
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +57,11 @@ struct WrkResult {
 
 pub(crate) fn run_benchmark() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("readable");
+    fs::set_permissions(
+        dir.path(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o755),
+    )
+    .expect("readable");
     fs::write(dir.path().join("index.html"), "x".repeat(612)).expect("a page");
     fs::write(dir.path().join("large"), vec![b'x'; 10_000_000]).expect("a file");
     let application = free_address();
@@ -65,15 +74,30 @@ pub(crate) fn run_benchmark() {
     let (warren_address, _site) = start_warren(&LaunchEnv::default(), application);
     let before = env::var_os("WARREN_BEFORE")
         .map(|program| start_warren(&LaunchEnv::with_binary(program), application));
-    let mut endpoints =
-        vec![("warren", warren_address), ("nginx with a pool", pooled), ("nginx without", unpooled)];
-    endpoints.extend(before.as_ref().map(|(address, _)| ("warren before", *address)));
+    let mut endpoints = vec![
+        ("warren", warren_address),
+        ("nginx with a pool", pooled),
+        ("nginx without", unpooled),
+    ];
+    endpoints.extend(
+        before
+            .as_ref()
+            .map(|(address, _)| ("warren before", *address)),
+    );
 
     for load in WORKLOADS {
-        let round = |_| endpoints.iter().map(|(_, address)| run_wrk(*address, load)).collect();
+        let round = |_| {
+            endpoints
+                .iter()
+                .map(|(_, address)| run_wrk(*address, load))
+                .collect()
+        };
         let rounds: Vec<Vec<_>> = (0..ROUNDS).map(round).collect();
         let median_for = |index: usize| median(rounds.iter().map(|round| round[index]).collect());
-        println!("-- {}, {} at once, medians of {ROUNDS} rounds", load.description, load.callers);
+        println!(
+            "-- {}, {} at once, medians of {ROUNDS} rounds",
+            load.description, load.callers
+        );
         for (index, (name, _)) in endpoints.iter().enumerate() {
             println!(
                 "{name:<18}{}; warren has {:.2} x",
@@ -88,18 +112,31 @@ fn start_warren(program: &LaunchEnv, application: SocketAddr) -> (SocketAddr, Si
     let mut site = Site::builder().gateway_in(program.clone()).start();
     site.add_agent_in(program, "agent-1", &[]);
     site.wait_for_members(1);
-    (site.create_resource_with("web", application, &["--http", "on"]), site)
+    (
+        site.create_resource_with("web", application, &["--http", "on"]),
+        site,
+    )
 }
 
-fn format_result(WrkResult { per_second, p99_ms, cpu_us }: WrkResult) -> String {
+fn format_result(
+    WrkResult {
+        per_second,
+        p99_ms,
+        cpu_us,
+    }: WrkResult,
+) -> String {
     format!("{per_second:>8.0} requests/s, p99 {p99_ms:>6.1} ms, {cpu_us:>5.0} us of CPU each")
 }
 
 /// Starts nginx as a TLS reverse proxy that reaches the application through two stunnels. The first address
 /// uses an upstream connection pool. The second opens a connection per request, which is nginx's default.
-fn start_reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [ServerProcess; 3]) {
+fn start_reverse_proxy(
+    dir: &Path,
+    application: SocketAddr,
+) -> ([SocketAddr; 2], [ServerProcess; 3]) {
     let [listen, unpooled, near, far] = [(); 4].map(|()| free_address());
-    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
+    let certified =
+        rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
     fs::write(&certificate, certified.cert.pem()).expect("the temporary file is writable");
     fs::write(&key, certified.signing_key.serialize_pem()).expect("the temporary file is writable");
@@ -111,8 +148,11 @@ fn start_reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2],
         let file = write_file(dir, name, &format!("{common}accept = {listen}\n{more}"));
         ServerProcess::start(Command::new("stunnel").arg(file), listen)
     };
-    let server_side =
-        stunnel("far.conf", far, &format!("connect = {application}\ncert = {certificate}\nkey = {key}\n"));
+    let server_side = stunnel(
+        "far.conf",
+        far,
+        &format!("connect = {application}\ncert = {certificate}\nkey = {key}\n"),
+    );
     let client_side = stunnel(
         "near.conf",
         near,
@@ -128,7 +168,14 @@ fn start_reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2],
          server {{ listen {listen} ssl;
          location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection \"\"; }} }}"
     );
-    ([listen, unpooled], [start_nginx(dir, "proxy", listen, &proxy), client_side, server_side])
+    (
+        [listen, unpooled],
+        [
+            start_nginx(dir, "proxy", listen, &proxy),
+            client_side,
+            server_side,
+        ],
+    )
 }
 
 /// Starts nginx as a single process. This matches the one thread that a gateway or agent uses on two CPUs,
@@ -149,26 +196,54 @@ fn write_file(dir: &Path, name: &str, text: &str) -> PathBuf {
     file
 }
 
-fn run_wrk(address: SocketAddr, HttpWorkload { callers, file, header, .. }: HttpWorkload) -> WrkResult {
+fn run_wrk(
+    address: SocketAddr,
+    HttpWorkload {
+        callers,
+        file,
+        header,
+        ..
+    }: HttpWorkload,
+) -> WrkResult {
     let url = format!("https://{address}/{file}");
     let seconds = format!("-d{SECONDS}s");
     let before = cpu_busy_us();
     let output = combined_output(&run_checked(
         "wrk",
-        &["-t1", &format!("-c{callers}"), &seconds, "--latency", "-H", header, &url],
+        &[
+            "-t1",
+            &format!("-c{callers}"),
+            &seconds,
+            "--latency",
+            "-H",
+            header,
+            &url,
+        ],
     ));
     let busy = cpu_busy_us() - before;
     assert!(!output.contains("Non-2xx"), "{output}");
     let after = |word: &str| {
-        let rest = output.split(word).nth(1).unwrap_or_else(|| panic!("{word} is missing: {output}"));
-        rest.split_whitespace().next().unwrap_or_default().to_owned()
+        let rest = output
+            .split(word)
+            .nth(1)
+            .unwrap_or_else(|| panic!("{word} is missing: {output}"));
+        rest.split_whitespace()
+            .next()
+            .unwrap_or_default()
+            .to_owned()
     };
     let per_second: f64 = after("Requests/sec:").parse().expect("a number");
     let p99 = after(" 99%");
     let unit = |end, factor: f64| Some(p99.strip_suffix(end)?.parse::<f64>().ok()? * factor);
-    let p99_ms = unit("ms", 1.0).or_else(|| unit("us", 1e-3)).or_else(|| unit("s", 1e3));
+    let p99_ms = unit("ms", 1.0)
+        .or_else(|| unit("us", 1e-3))
+        .or_else(|| unit("s", 1e3));
     let requests = per_second * SECONDS as f64;
-    WrkResult { per_second, p99_ms: p99_ms.expect("a time"), cpu_us: busy / requests }
+    WrkResult {
+        per_second,
+        p99_ms: p99_ms.expect("a time"),
+        cpu_us: busy / requests,
+    }
 }
 
 fn median(mut all: Vec<WrkResult>) -> WrkResult {
@@ -179,7 +254,12 @@ fn median(mut all: Vec<WrkResult>) -> WrkResult {
 /// Returns the total busy time of all CPUs since boot, in microseconds.
 fn cpu_busy_us() -> f64 {
     let stat = fs::read_to_string("/proc/stat").expect("Linux");
-    let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
+    let ticks = stat
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .skip(1);
     let ticks: Vec<f64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
     // Subtract idle and iowait.
     (ticks.iter().take(8).sum::<f64>() - ticks[3] - ticks[4]) * 1e4

@@ -28,11 +28,20 @@ struct TestCaller {
 pub(crate) fn run_test() {
     let postgres = Postgres::start(&[]);
     let store = postgres.create_database("warren");
-    let key = postgres.data_dir().with_file_name("operator.key").display().to_string();
+    let key = postgres
+        .data_dir()
+        .with_file_name("operator.key")
+        .display()
+        .to_string();
     let shared = ["--store", &store, "--operator-key-file", &key];
     let mut site = Site::builder().gateway_args(&shared).start();
-    let others: Vec<_> = (2..=GATEWAYS).map(|number| ExtraGateway::start(&site, number, &shared)).collect();
-    let more: Vec<&str> = others.iter().flat_map(|other| ["--gateway", &other.url]).collect();
+    let others: Vec<_> = (2..=GATEWAYS)
+        .map(|number| ExtraGateway::start(&site, number, &shared))
+        .collect();
+    let more: Vec<&str> = others
+        .iter()
+        .flat_map(|other| ["--gateway", &other.url])
+        .collect();
     for number in 1..=AGENTS {
         site.add_agent(&format!("agent-{number}"), &more);
     }
@@ -41,22 +50,36 @@ pub(crate) fn run_test() {
     for number in 0..RESOURCES {
         site.create_resource(&format!("r{number}"), echo);
     }
-    let seed = seed_from_env(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+    let seed = seed_from_env(
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs(),
+    );
     println!("seed {seed}");
     let mut random = SeededRng::new(seed);
-    let callers: Vec<_> =
-        (0..CALLERS).map(|number| create_random_caller(&site, number, &mut random)).collect();
-    let urls: Vec<String> =
-        std::iter::once(site.url()).chain(others.iter().map(|other| other.url.clone())).collect();
+    let callers: Vec<_> = (0..CALLERS)
+        .map(|number| create_random_caller(&site, number, &mut random))
+        .collect();
+    let urls: Vec<String> = std::iter::once(site.url())
+        .chain(others.iter().map(|other| other.url.clone()))
+        .collect();
     let started = Instant::now();
     let allowed_count: usize = thread::scope(|scope| {
         let trying: Vec<_> = callers
             .iter()
             .map(|caller| {
-                scope.spawn(|| urls.iter().map(|url| check_all_resources(&site, url, caller)).sum::<usize>())
+                scope.spawn(|| {
+                    urls.iter()
+                        .map(|url| check_all_resources(&site, url, caller))
+                        .sum::<usize>()
+                })
             })
             .collect();
-        trying.into_iter().map(|one| one.join().expect("a caller")).sum()
+        trying
+            .into_iter()
+            .map(|one| one.join().expect("a caller"))
+            .sum()
     });
     println!(
         "{} sessions tried by {CALLERS} callers at {GATEWAYS} gateways in {:.1?}: {allowed_count} that should be were there, no other was",
@@ -67,12 +90,23 @@ pub(crate) fn run_test() {
 
 fn create_random_caller(site: &Site, number: usize, random: &mut SeededRng) -> TestCaller {
     let count = 1 + random.below(RESOURCES as u64 / 2);
-    let allowed: BTreeSet<usize> = (0..count).map(|_| random.below(RESOURCES as u64) as usize).collect();
-    let rights: Vec<String> = allowed.iter().map(|resource| format!("site/r{resource}")).collect();
+    let allowed: BTreeSet<usize> = (0..count)
+        .map(|_| random.below(RESOURCES as u64) as usize)
+        .collect();
+    let rights: Vec<String> = allowed
+        .iter()
+        .map(|resource| format!("site/r{resource}"))
+        .collect();
     let name = format!("caller-{number}");
     let allow = rights.iter().flat_map(|right| ["--allow", right]);
-    let create: Vec<&str> = ["callers", "create", &name].into_iter().chain(allow).collect();
-    let token = site.run_json(&create)["token"].as_str().expect("a token").to_owned();
+    let create: Vec<&str> = ["callers", "create", &name]
+        .into_iter()
+        .chain(allow)
+        .collect();
+    let token = site.run_json(&create)["token"]
+        .as_str()
+        .expect("a token")
+        .to_owned();
     TestCaller { token, allowed }
 }
 
@@ -80,28 +114,56 @@ fn create_random_caller(site: &Site, number: usize, random: &mut SeededRng) -> T
 /// Returns the number of allowed resources.
 fn check_all_resources(site: &Site, url: &str, caller: &TestCaller) -> usize {
     let ca = site.ca_path();
-    let args = ["connect", "--api", url, "--ca", &ca, "--token", &caller.token, "--proxy", "127.0.0.1:0"];
+    let args = [
+        "connect",
+        "--api",
+        url,
+        "--ca",
+        &ca,
+        "--token",
+        &caller.token,
+        "--proxy",
+        "127.0.0.1:0",
+    ];
     let port = url.rsplit(':').next().unwrap_or_default();
-    let dir = site.path(&format!("connect-{port}-{}", &caller.token[caller.token.len() - 8..]));
-    let mut connected = Process::start("connect", &dir, &args.map(str::to_owned), &LaunchEnv::default());
+    let dir = site.path(&format!(
+        "connect-{port}-{}",
+        &caller.token[caller.token.len() - 8..]
+    ));
+    let mut connected = Process::start(
+        "connect",
+        &dir,
+        &args.map(str::to_owned),
+        &LaunchEnv::default(),
+    );
     let proxy: SocketAddr = connected.address("proxy");
     // A newly started gateway may need a second to learn about the latest resources.
     if let Some(last) = caller.allowed.last() {
-        eventually("the gateway has loaded the resources", PROPAGATION_TIMEOUT, || {
-            is_allowed(proxy, *last).then_some(())
-        });
+        eventually(
+            "the gateway has loaded the resources",
+            PROPAGATION_TIMEOUT,
+            || is_allowed(proxy, *last).then_some(()),
+        );
     }
     for resource in 0..RESOURCES {
         let expected = caller.allowed.contains(&resource);
-        assert_eq!(is_allowed(proxy, resource), expected, "r{resource} at {url}: {}", connected.log());
+        assert_eq!(
+            is_allowed(proxy, resource),
+            expected,
+            "r{resource} at {url}: {}",
+            connected.log()
+        );
     }
     caller.allowed.len()
 }
 
 fn is_allowed(proxy: SocketAddr, resource: usize) -> bool {
     let mut socket = caller::connect(proxy).expect("the proxy listens");
-    write!(socket, "CONNECT site.r{resource}:7 HTTP/1.1\r\nhost: site.r{resource}:7\r\n\r\n")
-        .expect("it reads");
+    write!(
+        socket,
+        "CONNECT site.r{resource}:7 HTTP/1.1\r\nhost: site.r{resource}:7\r\n\r\n"
+    )
+    .expect("it reads");
     let mut response = [0; 12];
     socket.read_exact(&mut response).expect("an answer");
     if !response.ends_with(b"200") {

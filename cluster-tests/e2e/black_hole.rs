@@ -9,7 +9,9 @@ use std::{
 use warren_testkit::{
     Site, assert_holds, eventually,
     faults::netns::{self, Firewall},
-    load::{self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes},
+    load::{
+        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes,
+    },
 };
 
 use crate::resume::print_summary;
@@ -48,10 +50,16 @@ impl LoadedSite {
         site.add_agent("agent-1", &["--tunnels", &tunnels.to_string()]);
         site.wait_for_members(1);
         let up = || netns::client_ports(site.listen_addr()).len() == tunnels;
-        eventually("the tunnels are up", Duration::from_secs(20), || up().then_some(()));
+        eventually("the tunnels are up", Duration::from_secs(20), || {
+            up().then_some(())
+        });
         let answers = site.create_resource("answers", InteractiveTarget::new().address);
-        let interactive =
-            InteractiveLoad::start(answers, INTERACTIVE_SESSIONS, REQUEST_INTERVAL, load::seed_from_env(1));
+        let interactive = InteractiveLoad::start(
+            answers,
+            INTERACTIVE_SESSIONS,
+            REQUEST_INTERVAL,
+            load::seed_from_env(1),
+        );
         Self { site, interactive }
     }
 
@@ -68,7 +76,11 @@ impl LoadedSite {
     fn finish(self) {
         let summary = self.interactive.finish();
         print_summary(&summary);
-        assert!(summary.failures.is_empty(), "{:?}", summary.failures.first());
+        assert!(
+            summary.failures.is_empty(),
+            "{:?}",
+            summary.failures.first()
+        );
     }
 }
 
@@ -91,7 +103,9 @@ fn black_hole_gateway(firewall: &Firewall) {
     println!("-- one tunnel, nothing reaches the gateway for {OUTAGE:?}");
     let run = LoadedSite::start(1);
     firewall.drop_port(run.site.listen_addr().port());
-    assert_holds("the outage lasts", OUTAGE, || run.interactive.live_sessions() == INTERACTIVE_SESSIONS);
+    assert_holds("the outage lasts", OUTAGE, || {
+        run.interactive.live_sessions() == INTERACTIVE_SESSIONS
+    });
     firewall.clear();
     let elapsed = run.wait_for_progress();
     println!("{elapsed:.1?} after its end all went on");
@@ -105,8 +119,14 @@ fn repeat_fault(description: &str, inject_fault: impl Fn(SocketAddr)) {
     let rate = BYTES_PER_SESSION / 20;
     let exchange = BulkTarget::start(rate);
     let bulk = run.site.create_resource("bulk", exchange.address);
-    let sizes = TransferSizes { up: BYTES_PER_SESSION, down: BYTES_PER_SESSION };
-    let bulks = BulkLoad::start(bulk, (0..BULK_SESSIONS).map(|seed| BulkSession { seed, sizes, rate }));
+    let sizes = TransferSizes {
+        up: BYTES_PER_SESSION,
+        down: BYTES_PER_SESSION,
+    };
+    let bulks = BulkLoad::start(
+        bulk,
+        (0..BULK_SESSIONS).map(|seed| BulkSession { seed, sizes, rate }),
+    );
     let start = Instant::now();
     let mut times = 0;
     while !bulks.is_finished() && start.elapsed() < Duration::from_secs(120) {

@@ -10,7 +10,10 @@ use warren_testkit::{
 };
 
 #[derive(Debug, Parser)]
-#[command(name = "e2e chaos", about = "A random mix of faults under load, then healing")]
+#[command(
+    name = "e2e chaos",
+    about = "A random mix of faults under load, then healing"
+)]
 struct ChaosArgs {
     /// The same seed draws the same faults [default: SEED of the environment, or the time]
     #[arg(long)]
@@ -37,7 +40,9 @@ struct ChaosArgs {
 
 pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let args = ChaosArgs::parse_from(["e2e chaos".to_owned()].into_iter().chain(args));
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     let seed = args.seed.unwrap_or_else(|| seed_from_env(now.as_secs()));
     let mut options = Options {
         members: args.agents.into(),
@@ -47,8 +52,17 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     };
     if let Some(loss_percent) = args.loss {
         let rtt = Duration::from_millis(20);
-        let link = LinkProfile { megabits: 100.0, rtt, loss_percent, queue: rtt };
-        let bbr = if args.no_bbr { Bbr::Unavailable } else { Bbr::Available };
+        let link = LinkProfile {
+            megabits: 100.0,
+            rtt,
+            loss_percent,
+            queue: rtt,
+        };
+        let bbr = if args.no_bbr {
+            Bbr::Unavailable
+        } else {
+            Bbr::Available
+        };
         options.uplink = Some(LossyUplink { link, bbr });
         // Enough to fill a congestion window, so that bulk connections are in use when faults strike.
         options.load.bulk_sessions = 3;
@@ -58,7 +72,11 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     println!("{report}");
     println!("{}", report.to_json());
     // A panic makes the site keep its logs.
-    assert!(report.violations().is_empty(), "seed {seed}: logs in {}", report.log_dir().display());
+    assert!(
+        report.violations().is_empty(),
+        "seed {seed}: logs in {}",
+        report.log_dir().display()
+    );
     ExitCode::SUCCESS
 }
 

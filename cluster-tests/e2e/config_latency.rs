@@ -19,10 +19,19 @@ pub(crate) fn run_benchmark() {
         let created = Instant::now();
         let mut members = BTreeSet::new();
         eventually("every member serves it", Duration::from_secs(10), || {
-            let sessions: Vec<_> = (0..6).map(|_| caller::open_echo(port).expect("no open fails")).collect();
+            let sessions: Vec<_> = (0..6)
+                .map(|_| caller::open_echo(port).expect("no open fails"))
+                .collect();
             let open = site.run_json(&["sessions", "list", "--group", GROUP, "--resource", &name]);
-            let open = open.as_array().or_else(|| open["sessions"].as_array()).cloned().unwrap_or_default();
-            members.extend(open.iter().filter_map(|session| session["agent_id"].as_str().map(String::from)));
+            let open = open
+                .as_array()
+                .or_else(|| open["sessions"].as_array())
+                .cloned()
+                .unwrap_or_default();
+            members.extend(
+                open.iter()
+                    .filter_map(|session| session["agent_id"].as_str().map(String::from)),
+            );
             drop(sessions);
             (members.len() == 3).then_some(())
         });
@@ -41,20 +50,34 @@ pub(crate) fn run_benchmark() {
         opens.push(killed.elapsed());
         // Update instead of create, which would wait up to 3 s for the first health check.
         let description = format!("after {round}");
-        site.run(&["resources", "update", "echo", "--group", GROUP, "--description", &description])
-            .assert_success();
+        site.run(&[
+            "resources",
+            "update",
+            "echo",
+            "--group",
+            GROUP,
+            "--description",
+            &description,
+        ])
+        .assert_success();
         writes.push(killed.elapsed());
         site.agents[leader].restart();
         site.agents[leader].process.wait_ready();
         site.wait_for_members(3);
     }
     print_latencies("leader killed, next session open after", opens);
-    print_latencies("leader killed, config written (by the CLI, process start included) after", writes);
+    print_latencies(
+        "leader killed, config written (by the CLI, process start included) after",
+        writes,
+    );
 }
 
 fn print_latencies(label: &str, mut times: Vec<Duration>) {
     times.sort();
     let median = times[times.len() / 2];
     let worst = times[times.len() - 1];
-    println!("{label}: median {median:.1?}, worst {worst:.1?} of {}", times.len());
+    println!(
+        "{label}: median {median:.1?}, worst {worst:.1?} of {}",
+        times.len()
+    );
 }

@@ -34,7 +34,8 @@ pub(crate) fn run_benchmark() {
             site.create_resource("echo", target::echo()),
             site.create_resource("counter", target::byte_counter()),
         ];
-        let token = site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"].clone();
+        let token =
+            site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"].clone();
         let token = token.as_str().expect("a token");
 
         let mut near = ConnectProcess::start(&site, "near", &site.url(), token);
@@ -47,7 +48,9 @@ pub(crate) fn run_benchmark() {
 
         let to_port = Relay::start(ports[0]);
         let to_gateway = Relay::start(site.listen_addr());
-        [&to_port, &to_gateway].into_iter().for_each(|relay| relay.set_delay(DELAY));
+        [&to_port, &to_gateway]
+            .into_iter()
+            .for_each(|relay| relay.set_delay(DELAY));
         let far = ConnectProcess::start(&site, "far", &to_gateway.url(), token);
         for callers in [1, 8] {
             let label = format!("opens/s with {callers} callers, {:?} away", DELAY * 2);
@@ -69,15 +72,34 @@ struct ConnectProcess {
 impl ConnectProcess {
     fn start(site: &Site, name: &str, url: &str, token: &str) -> Self {
         let ca = site.ca_path();
-        let args = ["connect", "--api", url, "--ca", &ca, "--token", token, "site/echo", "site/counter"];
-        let mut process =
-            Process::start("connect", &site.path(name), &args.map(str::to_owned), &LaunchEnv::default());
+        let args = [
+            "connect",
+            "--api",
+            url,
+            "--ca",
+            &ca,
+            "--token",
+            token,
+            "site/echo",
+            "site/counter",
+        ];
+        let mut process = Process::start(
+            "connect",
+            &site.path(name),
+            &args.map(str::to_owned),
+            &LaunchEnv::default(),
+        );
         let ready = process.wait_ready();
         let endpoint = |number: usize| {
             let listen = ready["endpoints"][number]["listen"].as_str();
-            listen.and_then(|listen| listen.parse().ok()).expect("an address")
+            listen
+                .and_then(|listen| listen.parse().ok())
+                .expect("an address")
         };
-        Self { endpoints: [endpoint(0), endpoint(1)], process }
+        Self {
+            endpoints: [endpoint(0), endpoint(1)],
+            process,
+        }
     }
 }
 
@@ -88,7 +110,10 @@ fn print_comparison(label: &str, mut port: impl FnMut() -> f64, mut connect: imp
     let port = rounds[ROUNDS / 2].0;
     rounds.sort_by(|a, b| a.1.total_cmp(&b.1));
     let connect = rounds[ROUNDS / 2].1;
-    println!("{label}: port {port:.0}, connect {connect:.0}: {:.2} x", connect / port);
+    println!(
+        "{label}: port {port:.0}, connect {connect:.0}: {:.2} x",
+        connect / port
+    );
 }
 
 /// Megabytes a second.
@@ -96,7 +121,8 @@ fn measure_upload(to: SocketAddr) -> f64 {
     let chunk = vec![7; 1 << 20];
     let started = Instant::now();
     let mut socket = caller::connect(to).expect("a session");
-    (0..UPLOAD_BYTES / chunk.len()).for_each(|_| socket.write_all(&chunk).expect("the target reads"));
+    (0..UPLOAD_BYTES / chunk.len())
+        .for_each(|_| socket.write_all(&chunk).expect("the target reads"));
     socket.shutdown(Shutdown::Write).expect("an open socket");
     let mut count = [0; 8];
     socket.read_exact(&mut count).expect("the target answers");
@@ -108,11 +134,15 @@ fn measure_upload(to: SocketAddr) -> f64 {
 fn measure_open_rate(to: SocketAddr, callers: usize) -> f64 {
     let started = Instant::now();
     let one = || {
-        (0..).take_while(|_| caller::open_echo(to).is_ok() && started.elapsed() < OPEN_RATE_DURATION).count()
+        (0..)
+            .take_while(|_| caller::open_echo(to).is_ok() && started.elapsed() < OPEN_RATE_DURATION)
+            .count()
     };
     let count: usize = thread::scope(|scope| {
         let all: Vec<_> = (0..callers).map(|_| scope.spawn(one)).collect();
-        all.into_iter().map(|one| one.join().expect("a caller")).sum()
+        all.into_iter()
+            .map(|one| one.join().expect("a caller"))
+            .sum()
     });
     count as f64 / started.elapsed().as_secs_f64()
 }

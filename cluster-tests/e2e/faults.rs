@@ -12,7 +12,9 @@ use std::{
 };
 
 use clap::Parser;
-use warren_cluster_tests::faults::{self, Coverage, FAULT_CASES, FaultResults, FaultRun, RunOutcome};
+use warren_cluster_tests::faults::{
+    self, Coverage, FAULT_CASES, FaultResults, FaultRun, RunOutcome,
+};
 
 /// Runs rows of the catalogue of faults many times, and tells the worst value of each figure.
 #[derive(Debug, Parser)]
@@ -68,7 +70,11 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         }
     }
     println!("{tally}");
-    if tally.all_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if tally.all_passed() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Row numbers, grouped by result.
@@ -88,11 +94,21 @@ impl RowResults {
             self.skipped.push(row);
             return vec![format!("SKIPPED: {missing}")];
         }
-        let failed: Vec<_> = runs.iter().filter(|run| matches!(run.outcome, RunOutcome::Failed(_))).collect();
-        let failures =
-            failed.iter().map(|run| format!("FAILED: the run with seed {}; see the output above", run.seed));
+        let failed: Vec<_> = runs
+            .iter()
+            .filter(|run| matches!(run.outcome, RunOutcome::Failed(_)))
+            .collect();
+        let failures = failed.iter().map(|run| {
+            format!(
+                "FAILED: the run with seed {}; see the output above",
+                run.seed
+            )
+        });
         let count = format!("{} runs, {} of them failed", runs.len(), failed.len());
-        let lines = failures.chain([count]).chain(measurements.summary_lines(row)).collect();
+        let lines = failures
+            .chain([count])
+            .chain(measurements.summary_lines(row))
+            .collect();
         match (failed.is_empty(), measurements.exceeds_limit(row)) {
             (false, _) => self.failed.push(row),
             (true, true) => self.missed.push(row),
@@ -108,8 +124,16 @@ impl RowResults {
 
 impl fmt::Display for RowResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { passed, failed, missed, skipped } = self;
-        write!(f, "rows as promised: {passed:?}; with failed runs: {failed:?}; missed: {missed:?}; ")?;
+        let Self {
+            passed,
+            failed,
+            missed,
+            skipped,
+        } = self;
+        write!(
+            f,
+            "rows as promised: {passed:?}; with failed runs: {failed:?}; missed: {missed:?}; "
+        )?;
         write!(f, "skipped: {skipped:?}")
     }
 }
@@ -125,7 +149,9 @@ impl FaultsArgs {
             return Ok(runnable);
         }
         match self.rows.iter().find(|row| !runnable.contains(row)) {
-            Some(row) => Err(format!("row {row} is covered by other tests; see cluster-tests/FAULTS.md")),
+            Some(row) => Err(format!(
+                "row {row} is covered by other tests; see cluster-tests/FAULTS.md"
+            )),
             None => Ok(self.rows.clone()),
         }
     }
@@ -141,7 +167,9 @@ impl FaultsArgs {
                     return;
                 }
                 let run = faults::run(row, self.seed + number, self.stretch);
-                done.lock().unwrap_or_else(PoisonError::into_inner).push(run);
+                done.lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(run);
             }
         };
         thread::scope(|scope| (0..self.jobs.max(1)).for_each(|_| drop(scope.spawn(work))));
@@ -153,8 +181,10 @@ impl FaultsArgs {
     /// Merges the row's measurements into the JSON file. Rereads the file first, because another process may
     /// have changed it.
     fn save_measurements(&self, row: u8, runs: &[FaultRun]) -> Result<FaultResults, String> {
-        let mut measurements =
-            self.json.as_deref().map_or_else(|| Ok(FaultResults::default()), read_measurements)?;
+        let mut measurements = self
+            .json
+            .as_deref()
+            .map_or_else(|| Ok(FaultResults::default()), read_measurements)?;
         measurements.record_runs(row, &today(), build_profile(), runs);
         if let Some(path) = &self.json {
             // Write and rename, so that an interruption leaves the file intact.
@@ -179,10 +209,17 @@ fn read_measurements(path: &Path) -> Result<FaultResults, String> {
 
 /// Returns the build profile of this binary, which is also that of the binary under test.
 const fn build_profile() -> &'static str {
-    if cfg!(debug_assertions) { "debug" } else { "release" }
+    if cfg!(debug_assertions) {
+        "debug"
+    } else {
+        "release"
+    }
 }
 
 fn today() -> String {
-    let output = Command::new("date").args(["-u", "+%F"]).output().expect("`date` is installed");
+    let output = Command::new("date")
+        .args(["-u", "+%F"])
+        .output()
+        .expect("`date` is installed");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }

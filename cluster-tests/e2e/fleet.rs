@@ -33,7 +33,10 @@ const MAX_CALL_P99_MS: f64 = 300.0;
 const MAX_OPEN_RATE_LOSS: f64 = 0.03;
 
 #[derive(Debug, Parser)]
-#[command(name = "e2e fleet", about = "The API and the console with many groups, agents and sessions")]
+#[command(
+    name = "e2e fleet",
+    about = "The API and the console with many groups, agents and sessions"
+)]
 struct FleetArgs {
     #[arg(long, default_value_t = 1000)]
     groups: usize,
@@ -80,14 +83,26 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
     let group = text(&site.run_json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
     let session = text(&site.run_json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
-    let viewer =
-        text(&site.run_json(&["users", "create", "ann", "--role", "viewer", "--group", &group])["token"]);
-    let calls =
-        if args.calls.is_empty() { users::console_api_paths(&group, &session) } else { args.calls.clone() };
+    let viewer = text(
+        &site.run_json(&[
+            "users", "create", "ann", "--role", "viewer", "--group", &group,
+        ])["token"],
+    );
+    let calls = if args.calls.is_empty() {
+        users::console_api_paths(&group, &session)
+    } else {
+        args.calls.clone()
+    };
 
     let admin = site.admin_token();
-    let mut calls: Vec<_> = calls.into_iter().map(|call| ApiCall::new(&admin, call)).collect();
-    calls.push(ApiCall::new(&viewer, "sessions?include_closed=true&omit_attempts=true".to_owned()));
+    let mut calls: Vec<_> = calls
+        .into_iter()
+        .map(|call| ApiCall::new(&admin, call))
+        .collect();
+    calls.push(ApiCall::new(
+        &viewer,
+        "sessions?include_closed=true&omit_attempts=true".to_owned(),
+    ));
     let (baseline, with_console) = compare_open_rates(&site, &args, &mut calls, |name, work| {
         load.measure_open_rate(name, &ports, args.opens, work)
     });
@@ -97,7 +112,11 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
             users::measure_calls(&site, call, args.times, args.pace);
         }
     });
-    let slowest = calls.iter_mut().chain(&mut large_lists).map(ApiCall::print_latency).fold(0.0, f64::max);
+    let slowest = calls
+        .iter_mut()
+        .chain(&mut large_lists)
+        .map(ApiCall::print_latency)
+        .fold(0.0, f64::max);
     let open = users::count_open_sessions(&site);
     let loss = 1.0 - with_console / baseline;
     println!("calls: p99 {slowest:.0} ms at most; the gateway counts {open} open sessions");
@@ -116,10 +135,13 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
             ("audit", "audit"),
         ],
     );
-    let has_size =
-        held.min(open) >= args.sessions && baseline >= f64::from(args.opens) * (1.0 - MAX_OPEN_RATE_LOSS);
+    let has_size = held.min(open) >= args.sessions
+        && baseline >= f64::from(args.opens) * (1.0 - MAX_OPEN_RATE_LOSS);
     let is_met = has_size && slowest <= MAX_CALL_P99_MS && loss <= MAX_OPEN_RATE_LOSS;
-    println!("size, calls and opens: {}", if is_met { "met" } else { "NOT met" });
+    println!(
+        "size, calls and opens: {}",
+        if is_met { "met" } else { "NOT met" }
+    );
     ExitCode::from(u8::from(!is_met))
 }
 
@@ -138,11 +160,19 @@ fn compare_open_rates(
     let mut with_console = 0.0;
     for _ in 0..rounds {
         baseline += rate("alone", &mut wait);
-        let mut tabs: Vec<_> =
-            calls.iter().cycle().take(CONSOLE_TABS).map(|call| ConsoleTab::open(site, call)).collect();
-        with_console +=
-            rate("beside people", &mut || users::measure_calls(site, calls, CALLS_PER_ROUND, args.pace));
-        assert!(tabs.iter_mut().all(ConsoleTab::is_open), "a stream of events has ended");
+        let mut tabs: Vec<_> = calls
+            .iter()
+            .cycle()
+            .take(CONSOLE_TABS)
+            .map(|call| ConsoleTab::open(site, call))
+            .collect();
+        with_console += rate("beside people", &mut || {
+            users::measure_calls(site, calls, CALLS_PER_ROUND, args.pace)
+        });
+        assert!(
+            tabs.iter_mut().all(ConsoleTab::is_open),
+            "a stream of events has ended"
+        );
     }
     (baseline / rounds as f64, with_console / rounds as f64)
 }
@@ -153,7 +183,9 @@ fn hold_sessions(site: &Site, args: &FleetArgs) -> (Vec<SessionHolder>, usize) {
     // Start all listeners before the sessions use up the ephemeral ports.
     let start = |number| SessionHolder::start(site, &format!("site-{}", args.called + number));
     let mut holders: Vec<_> = (0..args.holding).map(start).collect();
-    holders.iter_mut().for_each(|holder| holder.start_opening(args.sessions.div_ceil(args.holding)));
+    holders
+        .iter_mut()
+        .for_each(|holder| holder.start_opening(args.sessions.div_ceil(args.holding)));
     let held = holders.iter_mut().map(SessionHolder::wait_until_open).sum();
     println!(
         "{held} sessions stay open after {:.0?}; gateway {}",

@@ -40,8 +40,14 @@ const CALLERS: usize = 12;
 const EXPECTED_EMPTY: [(&str, &str); 4] = [
     ("customer", "the test group has no customer"),
     ("Setup file", "the test gateway has no setup file"),
-    ("Queued command calls", "no command reaches its concurrency limit"),
-    ("Command calls over the limit", "no command reaches its concurrency limit"),
+    (
+        "Queued command calls",
+        "no command reaches its concurrency limit",
+    ),
+    (
+        "Command calls over the limit",
+        "no command reaches its concurrency limit",
+    ),
 ];
 /// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
 const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
@@ -49,7 +55,10 @@ const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
 const VERSION_SKEW_ALERT: &str = "WarrenVersionSkew";
 
 pub(crate) fn run_test() {
-    assert!(rustix::process::geteuid().is_root(), "a small disk is mounted: run it as root");
+    assert!(
+        rustix::process::geteuid().is_root(),
+        "a small disk is mounted: run it as root"
+    );
     netns::run_isolated(run_in_namespace);
 }
 
@@ -105,16 +114,26 @@ impl MonitoredSite {
         let firewall = Firewall::install();
         let postgres = Postgres::start(&[]);
         let key = postgres.data_dir().with_file_name("operator.key");
-        let gateway_args =
-            ["--store", &postgres.create_database("warren"), "--operator-key-file", process::path_str(&key)];
-        let gateway_args =
-            [&gateway_args[..], &NO_COLLECTOR].concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
+        let gateway_args = [
+            "--store",
+            &postgres.create_database("warren"),
+            "--operator-key-file",
+            process::path_str(&key),
+        ];
+        let gateway_args = [&gateway_args[..], &NO_COLLECTOR]
+            .concat()
+            .into_iter()
+            .map(str::to_owned)
+            .collect::<Vec<_>>();
         let builder = Site::builder().gateway_args(&as_strs(&gateway_args));
         let mut site = builder.gateway_config("").start();
         let relay = Relay::start(site.listen_addr());
         let file = site.path("agent.yaml");
-        fs::write(&file, "egress: {deny: [127.0.0.99/32]}\npeer_relay: false\n")
-            .expect("the site's directory can be written");
+        fs::write(
+            &file,
+            "egress: {deny: [127.0.0.99/32]}\npeer_relay: false\n",
+        )
+        .expect("the site's directory can be written");
         let config = process::path_str(&file);
         for number in 1..=3 {
             site.add_agent_through(
@@ -124,8 +143,10 @@ impl MonitoredSite {
             );
         }
         site.wait_for_members(3);
-        let prometheus =
-            Prometheus::start(&workspace_root().join("grafana/alerts/warren.yml"), PENDING_PERIOD);
+        let prometheus = Prometheus::start(
+            &workspace_root().join("grafana/alerts/warren.yml"),
+            PENDING_PERIOD,
+        );
         let echo = site.create_resource("echo", target::echo());
         let load = BackgroundCallers::start(echo);
         let started_at = SystemTime::now();
@@ -168,8 +189,13 @@ impl MonitoredSite {
 
     /// Waits until the alert fires, and records the time.
     fn wait_until_firing(&mut self, alert: &'static str) {
-        self.prometheus.wait_for(&format!("{alert} fires"), &firing_query(alert), WAIT_TIMEOUT);
-        self.alerts.insert(alert, (self.last_change.elapsed(), None));
+        self.prometheus.wait_for(
+            &format!("{alert} fires"),
+            &firing_query(alert),
+            WAIT_TIMEOUT,
+        );
+        self.alerts
+            .insert(alert, (self.last_change.elapsed(), None));
     }
 
     fn wait_until_resolved(&mut self, alert: &'static str) {
@@ -182,32 +208,48 @@ impl MonitoredSite {
     }
 
     fn wait_until_all_firing(&mut self, alerts: &[&'static str]) {
-        alerts.iter().for_each(|alert| self.wait_until_firing(alert));
+        alerts
+            .iter()
+            .for_each(|alert| self.wait_until_firing(alert));
     }
 
     fn wait_until_all_resolved(&mut self, alerts: &[&'static str]) {
-        alerts.iter().for_each(|alert| self.wait_until_resolved(alert));
+        alerts
+            .iter()
+            .for_each(|alert| self.wait_until_resolved(alert));
     }
 
     fn kill_agents(&mut self, agents: &[usize]) {
         self.last_change = Instant::now();
-        agents.iter().for_each(|agent| self.site.agents[*agent].process.kill());
+        agents
+            .iter()
+            .for_each(|agent| self.site.agents[*agent].process.kill());
     }
 
     fn restart_agents(&mut self, agents: &[usize]) {
         self.last_change = Instant::now();
-        agents.iter().for_each(|agent| self.site.agents[*agent].restart());
+        agents
+            .iter()
+            .for_each(|agent| self.site.agents[*agent].restart());
         self.site.wait_for_members(3);
         self.update_scrape_targets();
     }
 
     /// Runs `promtool check metrics` on every process and returns its findings.
     fn lint_metrics(&mut self) -> Vec<String> {
-        let others = self.second_gateway.iter_mut().map(|other| &mut other.process);
+        let others = self
+            .second_gateway
+            .iter_mut()
+            .map(|other| &mut other.process);
         let agents = self.site.agents.iter_mut().map(|agent| &mut agent.process);
-        let processes = std::iter::once(&mut self.site.gateway).chain(others).chain(agents);
+        let processes = std::iter::once(&mut self.site.gateway)
+            .chain(others)
+            .chain(agents);
         let texts = processes.map(|process| http::metrics(process.address("metrics")));
-        texts.map(|text| prometheus::lint_metrics(&text)).filter(|findings| !findings.is_empty()).collect()
+        texts
+            .map(|text| prometheus::lint_metrics(&text))
+            .filter(|findings| !findings.is_empty())
+            .collect()
     }
 
     /// Asserts that every expression returned data and that every alert fired and resolved.
@@ -231,7 +273,9 @@ impl MonitoredSite {
                     }
                 };
                 if !series.iter().any(Series::has_data)
-                    && !EXPECTED_EMPTY.iter().any(|(title, _)| *title == query.title)
+                    && !EXPECTED_EMPTY
+                        .iter()
+                        .any(|(title, _)| *title == query.title)
                 {
                     failures.push(format!("{location} returned no data: {}", query.expr));
                 }
@@ -263,7 +307,9 @@ impl MonitoredSite {
         for (alert, (fired, resolved)) in &self.alerts {
             match resolved {
                 Some(resolved) => {
-                    println!("{alert}: fired after {fired:.1?}, ended {resolved:.1?} after the cure")
+                    println!(
+                        "{alert}: fired after {fired:.1?}, ended {resolved:.1?} after the cure"
+                    )
                 }
                 None => println!("{alert}: fired after {fired:.1?}"),
             }
@@ -281,7 +327,11 @@ fn as_strs(words: &[String]) -> Vec<&str> {
 
 fn firing_query(alert: &str) -> String {
     // For disks, only the one that the test fills counts.
-    let instance = if alert == "WarrenDiskSpaceLow" { "agent-4" } else { ".*" };
+    let instance = if alert == "WarrenDiskSpaceLow" {
+        "agent-4"
+    } else {
+        ".*"
+    };
     format!("ALERTS{{alertname=\"{alert}\", alertstate=\"firing\", instance=~\"{instance}\"}}")
 }
 
@@ -325,7 +375,10 @@ impl BackgroundCallers {
                 }
             });
         }
-        Self { opens: all, callers }
+        Self {
+            opens: all,
+            callers,
+        }
     }
 
     fn finish(self) -> u64 {

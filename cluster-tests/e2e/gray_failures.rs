@@ -32,7 +32,10 @@ const WARM_UP: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Parser)]
-#[command(name = "e2e gray_failures", about = "Warren and HAProxy while one of three agents is faulty")]
+#[command(
+    name = "e2e gray_failures",
+    about = "Warren and HAProxy while one of three agents is faulty"
+)]
 struct GrayFailureArgs {
     /// The rows to run [default: all]
     rows: Vec<Fault>,
@@ -81,11 +84,18 @@ struct Measurement {
 }
 
 pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = GrayFailureArgs::parse_from(["e2e gray_failures".to_owned()].into_iter().chain(args));
+    let args =
+        GrayFailureArgs::parse_from(["e2e gray_failures".to_owned()].into_iter().chain(args));
     let programs = ["haproxy", "iptables", "nft", "tc"].map(Requirement::Program);
     require(&[&programs[..], &[Requirement::Namespaces]].concat());
-    let rows = if args.rows.is_empty() { Fault::value_variants() } else { &args.rows };
-    println!("Cells: share served by the faulty agent / errors / p99. Ratios to HAProxy: TCP, HTTP.\n");
+    let rows = if args.rows.is_empty() {
+        Fault::value_variants()
+    } else {
+        &args.rows
+    };
+    println!(
+        "Cells: share served by the faulty agent / errors / p99. Ratios to HAProxy: TCP, HTTP.\n"
+    );
     println!(
         "| Fault | Warren TCP | Warren HTTP | HAProxy | Error ratio | p99 ratio |\n|---|---|---|---|---|---|"
     );
@@ -94,7 +104,10 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         thread::scope(|scope| {
             let mut running = Vec::new();
             for &fault in batch {
-                running.push((fault, scope.spawn(move || measure_row(fault, args.duration))));
+                running.push((
+                    fault,
+                    scope.spawn(move || measure_row(fault, args.duration)),
+                ));
             }
             for (fault, row) in running {
                 print_row(fault, row.join().expect("the row completes"));
@@ -106,9 +119,10 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
 
 fn measure_row(fault: Fault, duration: Duration) -> [Measurement; 3] {
     thread::scope(|scope| {
-        let cells = [Balancer::WarrenTcp, Balancer::WarrenHttp, Balancer::Haproxy].map(|balancer| {
-            scope.spawn(move || netns::run_isolated(|| measure_cell(balancer, fault, duration)))
-        });
+        let cells =
+            [Balancer::WarrenTcp, Balancer::WarrenHttp, Balancer::Haproxy].map(|balancer| {
+                scope.spawn(move || netns::run_isolated(|| measure_cell(balancer, fault, duration)))
+            });
         cells.map(|cell| cell.join().expect("the measurement completes"))
     })
 }
@@ -123,11 +137,20 @@ fn measure_cell(balancer: Balancer, fault: Fault, duration: Duration) -> Measure
     let entry = deployment.entry;
 
     let warm_up = fault.send_requests(entry, Instant::now() + WARM_UP);
-    assert!(warm_up.iter().any(|call| call.result.is_some()), "{balancer:?} serves nothing without a fault");
+    assert!(
+        warm_up.iter().any(|call| call.result.is_some()),
+        "{balancer:?} serves nothing without a fault"
+    );
     let end = Instant::now() + duration;
     let calls = thread::scope(|scope| {
         let load = scope.spawn(|| fault.send_requests(entry, end));
-        fault.inject(&hosts[0], &mut target_host, &application, &mut deployment, end);
+        fault.inject(
+            &hosts[0],
+            &mut target_host,
+            &application,
+            &mut deployment,
+            end,
+        );
         load.join().expect("the load completes")
     });
     Measurement::from_calls(&calls, hosts[0].address())
@@ -139,8 +162,9 @@ impl Fault {
         let rate = if self == Self::Uplink { 10.0 } else { 15.0 };
         let path = if self == Self::Uplink { "/large" } else { "/" };
         call_at_rate(rate, end, |_| {
-            let response =
-                get(None, entry, path, REQUEST_TIMEOUT).ok().filter(|response| response.status == 200)?;
+            let response = get(None, entry, path, REQUEST_TIMEOUT)
+                .ok()
+                .filter(|response| response.status == 200)?;
             response.body.trim_end().parse().ok()
         })
     }
@@ -161,9 +185,9 @@ impl Fault {
                 target_host.lose_packets_from(host, 15);
                 host.lose_packets_from(target_host, 15);
             }
-            Self::Uplink => {
-                host.run_script("tc qdisc replace dev eth0 root tbf rate 1mbit burst 16kb latency 400ms")
-            }
+            Self::Uplink => host.run_script(
+                "tc qdisc replace dev eth0 root tbf rate 1mbit burst 16kb latency 400ms",
+            ),
             Self::Stopped => repeat(Duration::from_secs(1), end, |start| {
                 deployment.freeze_first_agent();
                 sleep_until(start + Duration::from_millis(900));
@@ -174,7 +198,9 @@ impl Fault {
                 sleep_until(start + Duration::from_secs(5));
                 host.heal();
             }),
-            Self::Crashing => repeat(Duration::from_secs(6), end, |_| deployment.restart_first_agent(host)),
+            Self::Crashing => repeat(Duration::from_secs(6), end, |_| {
+                deployment.restart_first_agent(host)
+            }),
             Self::BlackHole => host.isolate(),
             Self::Hangs => application.fail(Failure::Hang, source),
             Self::Resets => application.fail(Failure::Reset, source),
@@ -196,7 +222,8 @@ fn repeat(period: Duration, end: Instant, mut action: impl FnMut(Instant)) {
 impl Measurement {
     fn from_calls(calls: &[Call<Option<IpAddr>>], faulty: IpAddr) -> Self {
         let percent_with = |result| {
-            100.0 * calls.iter().filter(|call| call.result == result).count() as f64 / calls.len() as f64
+            100.0 * calls.iter().filter(|call| call.result == result).count() as f64
+                / calls.len() as f64
         };
         let mut latencies: Vec<Duration> = calls.iter().map(|call| call.latency).collect();
         latencies.sort();
@@ -212,7 +239,10 @@ fn print_row(fault: Fault, row: [Measurement; 3]) {
     let [tcp, http, haproxy] = row;
     let name = fault.to_possible_value().expect("every fault has a name");
     let cells = row.map(|cell| {
-        format!("{:.1}% / {:.1}% / {:.2} s", cell.faulty_percent, cell.error_percent, cell.p99_s)
+        format!(
+            "{:.1}% / {:.1}% / {:.2} s",
+            cell.faulty_percent, cell.error_percent, cell.p99_s
+        )
     });
     let errors = [tcp, http].map(|cell| format_ratio(cell.error_percent, haproxy.error_percent));
     let latencies = [tcp, http].map(|cell| format_ratio(cell.p99_s, haproxy.p99_s));
@@ -228,5 +258,9 @@ fn print_row(fault: Fault, row: [Measurement; 3]) {
 /// Returns `-` if both figures are zero, and `inf` if only HAProxy's is.
 fn format_ratio(warren: f64, haproxy: f64) -> String {
     let ratio = warren / haproxy;
-    if ratio.is_nan() { "-".to_owned() } else { format!("{ratio:.2}") }
+    if ratio.is_nan() {
+        "-".to_owned()
+    } else {
+        format!("{ratio:.2}")
+    }
 }

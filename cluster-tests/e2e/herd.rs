@@ -33,9 +33,23 @@ pub(crate) struct Herd {
 
 impl Herd {
     /// Starts `agents` agents in as many processes as needed, with their data directories under `dir`.
-    pub(crate) fn start_all(gateway: &str, ca: &str, tokens: &Path, dir: &Path, agents: usize) -> Vec<Self> {
-        let herd =
-            |first| Self::start(gateway, ca, tokens, dir, first, MAX_AGENTS_PER_HERD.min(agents - first));
+    pub(crate) fn start_all(
+        gateway: &str,
+        ca: &str,
+        tokens: &Path,
+        dir: &Path,
+        agents: usize,
+    ) -> Vec<Self> {
+        let herd = |first| {
+            Self::start(
+                gateway,
+                ca,
+                tokens,
+                dir,
+                first,
+                MAX_AGENTS_PER_HERD.min(agents - first),
+            )
+        };
         (0..agents).step_by(MAX_AGENTS_PER_HERD).map(herd).collect()
     }
 
@@ -47,17 +61,28 @@ impl Herd {
         first: usize,
         count: usize,
     ) -> Self {
-        let log = fs::File::create(dir.join(format!("herd-{first}.log"))).expect("a log can be written");
+        let log =
+            fs::File::create(dir.join(format!("herd-{first}.log"))).expect("a log can be written");
         let mut command = Command::new(herd_binary());
-        command.arg(gateway).arg(ca).arg(tokens).arg(dir).arg(first.to_string()).arg(count.to_string());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
+        command
+            .arg(gateway)
+            .arg(ca)
+            .arg(tokens)
+            .arg(dir)
+            .arg(first.to_string())
+            .arg(count.to_string());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log);
         let mut child = command.spawn().expect("a herd starts");
         let counts = Arc::new(Mutex::new(HerdCounts::default()));
         let shared_counts = counts.clone();
         let lines = BufReader::new(child.stdout.take().expect("the stream is piped"));
         thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
-                *shared_counts.lock().unwrap_or_else(PoisonError::into_inner) = HerdCounts::parse(&line);
+                *shared_counts.lock().unwrap_or_else(PoisonError::into_inner) =
+                    HerdCounts::parse(&line);
             }
         });
         Self { child, counts }
@@ -70,7 +95,8 @@ impl Herd {
     /// Suspends the process with SIGSTOP. Its tunnels stay open but stop responding.
     pub(crate) fn freeze(&self) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        kill_process(pid.expect("a child has a pid"), Signal::STOP).expect("a child can be signalled");
+        kill_process(pid.expect("a child has a pid"), Signal::STOP)
+            .expect("a child can be signalled");
     }
 
     pub(crate) fn counts(&mut self) -> HerdCounts {
@@ -100,7 +126,11 @@ impl HerdCounts {
     fn parse(line: &str) -> Self {
         let line: serde_json::Value = serde_json::from_str(line).expect("a herd prints JSON");
         let count = |name: &str| line[name].as_u64().expect("a herd prints counts");
-        Self { agents: count("agents"), connected: count("reached"), tunnels: count("tunnels") }
+        Self {
+            agents: count("agents"),
+            connected: count("reached"),
+            tunnels: count("tunnels"),
+        }
     }
 }
 
@@ -112,11 +142,26 @@ fn herd_binary() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let release = !cfg!(debug_assertions);
     let mut cargo = warren_testkit::cargo();
-    cargo.args(["build", "--quiet", "--package", "warren-agent", "--example", "herd", "--features", "herd"]);
+    cargo.args([
+        "build",
+        "--quiet",
+        "--package",
+        "warren-agent",
+        "--example",
+        "herd",
+        "--features",
+        "herd",
+    ]);
     if release {
         cargo.arg("--release");
     }
-    assert!(cargo.status().expect("cargo runs").success(), "the herd is built");
-    let target = env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
-    target.join(if release { "release" } else { "debug" }).join("examples/herd")
+    assert!(
+        cargo.status().expect("cargo runs").success(),
+        "the herd is built"
+    );
+    let target =
+        env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
+    target
+        .join(if release { "release" } else { "debug" })
+        .join("examples/herd")
 }

@@ -15,21 +15,35 @@ pub(crate) fn run_benchmark() {
     let site = Site::with_agents(3);
     assert_holds("the group idles", Duration::from_secs(30), || true);
     for agent in &site.agents {
-        println!("{}: idle at {}", agent.name, format_resident_memory(&agent.process));
+        println!(
+            "{}: idle at {}",
+            agent.name,
+            format_resident_memory(&agent.process)
+        );
     }
     println!("gateway: idle at {}", format_resident_memory(&site.gateway));
 
     let site = Site::with_agents(1);
     let port = site.create_resource("sink", start_echo_server());
     drop(caller::open_echo(port));
-    let before = (site.gateway.resident_bytes(), site.agents[0].process.resident_bytes());
+    let before = (
+        site.gateway.resident_bytes(),
+        site.agents[0].process.resident_bytes(),
+    );
     let start = Instant::now();
     let mut sessions = Vec::with_capacity(SESSIONS);
     for number in 0..SESSIONS {
         let session = caller::open_echo(port);
-        sessions.push(session.unwrap_or_else(|error| panic!("session {number}: {error}")).0);
+        sessions.push(
+            session
+                .unwrap_or_else(|error| panic!("session {number}: {error}"))
+                .0,
+        );
     }
-    println!("{SESSIONS} sessions opened one after another in {:.1?}", start.elapsed());
+    println!(
+        "{SESSIONS} sessions opened one after another in {:.1?}",
+        start.elapsed()
+    );
     assert_holds("they idle", Duration::from_secs(20), || true);
     let per = |now: u64, before: u64| now.saturating_sub(before) as f64 / 1024.0 / SESSIONS as f64;
     println!(
@@ -55,8 +69,12 @@ pub(crate) fn run_benchmark() {
 /// Starts a single-threaded echo server, which can hold thousands of connections cheaply.
 fn start_echo_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("a bound listener has an address");
-    listener.set_nonblocking(true).expect("a listener can be non-blocking");
+    let address = listener
+        .local_addr()
+        .expect("a bound listener has an address");
+    listener
+        .set_nonblocking(true)
+        .expect("a listener can be non-blocking");
     thread::spawn(move || {
         let mut sockets = Vec::new();
         let mut buffer = [0; 512];
@@ -82,5 +100,8 @@ fn echo_pending_data(sockets: &mut [std::net::TcpStream], buffer: &mut [u8]) {
 }
 
 fn format_resident_memory(process: &Process) -> String {
-    format!("{:.1} MiB resident", process.resident_bytes() as f64 / f64::from(1 << 20))
+    format!(
+        "{:.1} MiB resident",
+        process.resident_bytes() as f64 / f64::from(1 << 20)
+    )
 }

@@ -41,10 +41,22 @@ pub(crate) fn run_benchmark() {
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
     let key = key.display().to_string();
-    let shared = ["--operator-key-file", &key, "--dedicated-ports", "15000-15999", "--store"];
-    let mut site = Site::builder().gateway_args(&shared).gateway_args(&[&store]).start();
+    let shared = [
+        "--operator-key-file",
+        &key,
+        "--dedicated-ports",
+        "15000-15999",
+        "--store",
+    ];
+    let mut site = Site::builder()
+        .gateway_args(&shared)
+        .gateway_args(&[&store])
+        .start();
     let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
-    let relayed = format!("postgres://warren@{}/warren?sslmode=disable", store_relay.address());
+    let relayed = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        store_relay.address()
+    );
     let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&relayed]].concat());
     site.add_agent("agent", &["--gateway", &second.url]);
     site.wait_for_members(1);
@@ -60,7 +72,10 @@ pub(crate) fn run_benchmark() {
         store_relay.heal();
         times
     });
-    assert!(deleted.max(expired) <= BOUND, "a port or session took longer than {BOUND:?} to close");
+    assert!(
+        deleted.max(expired) <= BOUND,
+        "a port or session took longer than {BOUND:?} to close"
+    );
 }
 
 /// Prints the results, and returns the longest time.
@@ -72,7 +87,11 @@ fn run_trials(case: &str, measure: impl Fn(u32) -> ClosingTimes) -> Duration {
         times.sort();
         let median = times[times.len() / 2];
         let max = times[times.len() - 1];
-        println!("{case:<30}{name:<28}  {:>9}  {:>6}", median.as_millis(), max.as_millis());
+        println!(
+            "{case:<30}{name:<28}  {:>9}  {:>6}",
+            median.as_millis(),
+            max.as_millis()
+        );
         longest = longest.max(max);
     }
     longest
@@ -86,9 +105,12 @@ fn measure_deletion(api: &RpcClient, trial: u32, before: impl FnOnce()) -> Closi
     let sent = Instant::now();
     thread::scope(|scope| {
         scope.spawn(|| {
-            let delete = DeleteCallerRequest { caller: "deleted".to_owned() };
-            let EmptyResponse {} =
-                api.call("Callers/Delete", delete, TIMEOUT).expect("the caller is deleted");
+            let delete = DeleteCallerRequest {
+                caller: "deleted".to_owned(),
+            };
+            let EmptyResponse {} = api
+                .call("Callers/Delete", delete, TIMEOUT)
+                .expect("the caller is deleted");
         });
         watch_closing(sessions, sent)
     })
@@ -96,7 +118,9 @@ fn measure_deletion(api: &RpcClient, trial: u32, before: impl FnOnce()) -> Closi
 
 fn measure_expiry(api: &RpcClient, trial: u32) -> ClosingTimes {
     // Callers expire on a full second, so create this one early in the next.
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set");
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the clock is set");
     let next_second = Instant::now() + Duration::from_secs(now.as_secs() + 1).saturating_sub(now);
     sleep_until(next_second + PROBE_INTERVAL);
     let sessions = lease(api, &format!("expired-{trial}"), TTL_S);
@@ -107,12 +131,23 @@ fn measure_expiry(api: &RpcClient, trial: u32) -> ClosingTimes {
 fn lease(api: &RpcClient, name: &str, ttl_s: u64) -> [TcpStream; 2] {
     let allow = vec!["site/echo".to_owned()];
     let ttl = Duration::from_secs(ttl_s).try_into().ok();
-    let create = CreateCallerRequest { name: name.to_owned(), allow, ttl, dedicated_port: true };
-    let created: CreateCallerResponse = api.call("Callers/Create", create, TIMEOUT).expect("a caller");
+    let create = CreateCallerRequest {
+        name: name.to_owned(),
+        allow,
+        ttl,
+        dedicated_port: true,
+    };
+    let created: CreateCallerResponse = api
+        .call("Callers/Create", create, TIMEOUT)
+        .expect("a caller");
     let port = u16::try_from(created.endpoints[0].port).expect("a port");
     [1, 2].map(|gateway| {
         let address = SocketAddr::from(([127, 0, 0, gateway], port));
-        eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0
+        eventually("the port is served", TIMEOUT, || {
+            caller::open_echo(address).ok()
+        })
+        .0
+        .0
     })
 }
 

@@ -28,9 +28,11 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_RATIO: f64 = 0.6;
 
 pub(crate) fn run_benchmark() {
-    let leases =
-        std::env::var("WARREN_LEASES").map_or(DEFAULT_LEASES, |text| text.parse().expect("a number"));
-    let mut site = Site::builder().gateway_args(&["--dedicated-ports", "10000-14999"]).start();
+    let leases = std::env::var("WARREN_LEASES")
+        .map_or(DEFAULT_LEASES, |text| text.parse().expect("a number"));
+    let mut site = Site::builder()
+        .gateway_args(&["--dedicated-ports", "10000-14999"])
+        .start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
@@ -42,7 +44,10 @@ pub(crate) fn run_benchmark() {
     let mut totals = [Duration::ZERO; 2];
     println!("leases  plain/s  leases/s  ratio  gateway MiB  metric series");
     for round in 1..=ROUNDS {
-        let times = [run_round(&clients, counts[0], false), run_round(&clients, counts[1], true)];
+        let times = [
+            run_round(&clients, counts[0], false),
+            run_round(&clients, counts[1], true),
+        ];
         totals = [totals[0] + times[0], totals[1] + times[1]];
         let [plain, leased] = rates(times, 1);
         let done = round * counts[1];
@@ -73,7 +78,11 @@ fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Durat
         for api in clients {
             scope.spawn(|| {
                 while begun.fetch_add(1, Relaxed) < count {
-                    run_execution(api, format!("run-{}", NEXT_NAME.fetch_add(1, Relaxed)), dedicated_port);
+                    run_execution(
+                        api,
+                        format!("run-{}", NEXT_NAME.fetch_add(1, Relaxed)),
+                        dedicated_port,
+                    );
                 }
             });
         }
@@ -83,14 +92,28 @@ fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Durat
 
 fn run_execution(api: &RpcClient, name: String, dedicated_port: bool) {
     let allow = vec!["site/echo".to_owned()];
-    let ttl = Some(prost_types::Duration { seconds: 900, nanos: 0 });
-    let create = CreateCallerRequest { name: name.clone(), allow, ttl, dedicated_port };
-    let created: CreateCallerResponse = api.call("Callers/Create", create, RPC_TIMEOUT).expect("a caller");
+    let ttl = Some(prost_types::Duration {
+        seconds: 900,
+        nanos: 0,
+    });
+    let create = CreateCallerRequest {
+        name: name.clone(),
+        allow,
+        ttl,
+        dedicated_port,
+    };
+    let created: CreateCallerResponse = api
+        .call("Callers/Create", create, RPC_TIMEOUT)
+        .expect("a caller");
     if dedicated_port {
         let endpoint = &created.endpoints[0];
-        let address: SocketAddr = format!("{}:{}", endpoint.host, endpoint.port).parse().expect("an address");
+        let address: SocketAddr = format!("{}:{}", endpoint.host, endpoint.port)
+            .parse()
+            .expect("an address");
         caller::open_echo(address).expect("the port serves the first connection");
     }
     let delete = DeleteCallerRequest { caller: name };
-    let EmptyResponse {} = api.call("Callers/Delete", delete, RPC_TIMEOUT).expect("the caller is deleted");
+    let EmptyResponse {} = api
+        .call("Callers/Delete", delete, RPC_TIMEOUT)
+        .expect("the caller is deleted");
 }

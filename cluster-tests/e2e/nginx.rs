@@ -16,8 +16,11 @@ pub(crate) fn run_benchmark() {
          http {{ access_log off; server {{ listen {address}; root {0}; keepalive_requests 1000000; }} }}\n",
         path_str(dir.path())
     );
-    fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
-        .expect("readable by nginx");
+    fs::set_permissions(
+        dir.path(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o755),
+    )
+    .expect("readable by nginx");
     let file = dir.path().join("nginx.conf");
     fs::write(&file, config).expect("a config");
     let _nginx = ServerProcess::start(Command::new("nginx").args(["-c", path_str(&file)]), address);
@@ -27,7 +30,13 @@ pub(crate) fn run_benchmark() {
     for (label, address) in [("direct", address), ("through the group", port)] {
         let output = run_checked(
             "wrk",
-            &["-t2", "-c64", "-d20s", "--latency", &format!("http://{address}/index.html")],
+            &[
+                "-t2",
+                "-c64",
+                "-d20s",
+                "--latency",
+                &format!("http://{address}/index.html"),
+            ],
         );
         println!("-- {label}\n{}", combined_output(&output));
     }

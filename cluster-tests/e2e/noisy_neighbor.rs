@@ -66,15 +66,22 @@ pub(crate) fn run_benchmark() {
         let quiet = p99_ms(&open_sessions(victim.port, QUIET_TIME));
         let refused_before = count_refusals(metrics);
         let (attempts, bytes) = during_attack(&site, &attacker, paths, || {
-            (open_sessions(victim.port, ATTACK_TIME), site.gateway.anonymous_rss_bytes())
+            (
+                open_sessions(victim.port, ATTACK_TIME),
+                site.gateway.anonymous_rss_bytes(),
+            )
         });
         let refused = count_refusals(metrics) - refused_before;
         let after_burst =
             attempts.partition_point(|attempt| attempt.started < attempts[0].started + BURST_TIME);
-        let describe = |attempts| format!("{:.2} ({:.1})", p99_ms(attempts), p99_ms(attempts) / quiet);
+        let describe =
+            |attempts| format!("{:.2} ({:.1})", p99_ms(attempts), p99_ms(attempts) / quiet);
         let whole = describe(&attempts);
         let sustained = describe(&attempts[after_burst..]);
-        println!("{name:<9}  {quiet:>5.2}  {whole:>12}  {sustained:>15}  {refused:>7}  {:>11}", bytes >> 20);
+        println!(
+            "{name:<9}  {quiet:>5.2}  {whole:>12}  {sustained:>15}  {refused:>7}  {:>11}",
+            bytes >> 20
+        );
     }
 }
 
@@ -86,11 +93,35 @@ fn add_customer(site: &mut Site, name: &str) -> Customer {
     agent.process.wait_ready();
     site.agents.push(agent);
     let target = target::echo().to_string();
-    let resource = site.run_json(&["resources", "create", "db", "--group", &group, "--target", &target]);
-    let port = resource["listen"].as_str().and_then(|text| text.parse().ok()).expect("an address");
-    eventually("the resource works", TIMEOUT, || caller::open_echo(port).ok());
-    let admin = site.run_json(&["users", "create", "admin", "--role", "admin", "--customer", name]);
-    Customer { port, token: admin["token"].as_str().expect("a token").to_owned() }
+    let resource = site.run_json(&[
+        "resources",
+        "create",
+        "db",
+        "--group",
+        &group,
+        "--target",
+        &target,
+    ]);
+    let port = resource["listen"]
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .expect("an address");
+    eventually("the resource works", TIMEOUT, || {
+        caller::open_echo(port).ok()
+    });
+    let admin = site.run_json(&[
+        "users",
+        "create",
+        "admin",
+        "--role",
+        "admin",
+        "--customer",
+        name,
+    ]);
+    Customer {
+        port,
+        token: admin["token"].as_str().expect("a token").to_owned(),
+    }
 }
 
 /// Returns the attempts in the order in which they started. Panics if one fails.
@@ -98,7 +129,12 @@ fn open_sessions(port: SocketAddr, duration: Duration) -> Vec<ConnectAttempt> {
     let load = ConnectLoad::start(port, 4, 4 * VICTIM_INTERVAL);
     sleep_until(Instant::now() + duration);
     let mut attempts = load.finish();
-    assert_eq!(attempts.iter().find_map(|attempt| attempt.outcome.as_ref().err()), None);
+    assert_eq!(
+        attempts
+            .iter()
+            .find_map(|attempt| attempt.outcome.as_ref().err()),
+        None
+    );
     attempts.sort_by_key(|attempt| attempt.started);
     attempts
 }
@@ -111,19 +147,33 @@ fn p99_ms(attempts: &[ConnectAttempt]) -> f64 {
 }
 
 fn count_refusals(metrics: SocketAddr) -> f64 {
-    http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", "quota_")
+    http::sum_samples(
+        &http::metrics(metrics),
+        "warren_gateway_rejected_total",
+        "quota_",
+    )
 }
 
-fn during_attack<T>(site: &Site, attacker: &Customer, paths: &[&str], measure: impl FnOnce() -> T) -> T {
-    let _held: Vec<_> =
-        (0..HELD_SESSIONS).map(|_| caller::open_echo(attacker.port).expect("a session")).collect();
+fn during_attack<T>(
+    site: &Site,
+    attacker: &Customer,
+    paths: &[&str],
+    measure: impl FnOnce() -> T,
+) -> T {
+    let _held: Vec<_> = (0..HELD_SESSIONS)
+        .map(|_| caller::open_echo(attacker.port).expect("a session"))
+        .collect();
     let _loops: Vec<_> = paths
         .iter()
         .map(|path| RequestLoop::start(site, attacker, path, API_CONNECTIONS / paths.len()))
         .collect();
     let churn = ConnectLoad::start(attacker.port, 1, CHURN_INTERVAL);
-    let api =
-        RpcClient::to_gateway(site.listen_addr(), "localhost", site.ca_path().as_ref(), &attacker.token);
+    let api = RpcClient::to_gateway(
+        site.listen_addr(),
+        "localhost",
+        site.ca_path().as_ref(),
+        &attacker.token,
+    );
     let is_done = AtomicBool::new(false);
     let result = thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -148,7 +198,11 @@ fn create_and_delete_caller(api: &RpcClient, name: String) {
         dedicated_port: false,
     };
     drop(api.call::<_, CreateCallerResponse>("Callers/Create", create, TIMEOUT));
-    drop(api.call::<_, EmptyResponse>("Callers/Delete", DeleteCallerRequest { caller: name }, TIMEOUT));
+    drop(api.call::<_, EmptyResponse>(
+        "Callers/Delete",
+        DeleteCallerRequest { caller: name },
+        TIMEOUT,
+    ));
 }
 
 impl RequestLoop {
@@ -164,18 +218,29 @@ impl RequestLoop {
             "--oauth2-bearer",
             &attacker.token,
         ]);
-        curl.args(["--parallel", "--parallel-immediate", "--parallel-max", &connections.to_string()]);
+        curl.args([
+            "--parallel",
+            "--parallel-immediate",
+            "--parallel-max",
+            &connections.to_string(),
+        ]);
         // curl repeats the request for each number, but does not send the fragment.
         curl.arg(format!("{}/v1/{path}#[1-10000000]", site.url()));
         if path == VALIDATE {
-            let resources: Vec<_> =
-                (1..=900).map(|port| format!("r{port}: {{target: '127.0.0.1:{port}'}}")).collect();
+            let resources: Vec<_> = (1..=900)
+                .map(|port| format!("r{port}: {{target: '127.0.0.1:{port}'}}"))
+                .collect();
             let body = json!({ "document": format!("resources: {{{}}}", resources.join(",")) });
             let file = site.path("validate.json");
             fs::write(&file, body.to_string()).expect("a temporary file");
             curl.args(["--json", &format!("@{}", file.display())]);
         }
-        Self(curl.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("curl starts"))
+        Self(
+            curl.stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .expect("curl starts"),
+        )
     }
 }
 

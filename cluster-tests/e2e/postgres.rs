@@ -17,17 +17,35 @@ const SECONDS: u64 = 60;
 
 pub(crate) fn run_test() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("readable");
+    fs::set_permissions(
+        dir.path(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o755),
+    )
+    .expect("readable");
     let data = dir.path().join("data");
     fs::create_dir(&data).expect("a data directory");
     run_checked("chown", &["postgres", path_str(&data)]);
     run_checked(
         "runuser",
-        &["-u", "postgres", "--", &format!("{BIN}/initdb"), "-A", "trust", "-D", path_str(&data)],
+        &[
+            "-u",
+            "postgres",
+            "--",
+            &format!("{BIN}/initdb"),
+            "-A",
+            "trust",
+            "-D",
+            path_str(&data),
+        ],
     );
     let address = free_address();
     let mut postgres = Command::new("setpriv");
-    postgres.args(["--reuid=postgres", "--regid=postgres", "--clear-groups", &format!("{BIN}/postgres")]);
+    postgres.args([
+        "--reuid=postgres",
+        "--regid=postgres",
+        "--clear-groups",
+        &format!("{BIN}/postgres"),
+    ]);
     postgres.args([
         "-D",
         path_str(&data),
@@ -36,12 +54,31 @@ pub(crate) fn run_test() {
         "-c",
         "listen_addresses=127.0.0.1",
     ]);
-    postgres.args(["-c", "unix_socket_directories=", "-c", "max_connections=200"]).stderr(Stdio::null());
+    postgres
+        .args([
+            "-c",
+            "unix_socket_directories=",
+            "-c",
+            "max_connections=200",
+        ])
+        .stderr(Stdio::null());
     let _postgres = ServerProcess::start(&mut postgres, address);
     let port = address.port().to_string();
     run_checked(
         "pgbench",
-        &["-i", "-s", "10", "-q", "-h", "127.0.0.1", "-p", &port, "-U", "postgres", "postgres"],
+        &[
+            "-i",
+            "-s",
+            "10",
+            "-q",
+            "-h",
+            "127.0.0.1",
+            "-p",
+            &port,
+            "-U",
+            "postgres",
+            "postgres",
+        ],
     );
     println!(
         "direct: {}",
@@ -51,9 +88,10 @@ pub(crate) fn run_test() {
         )))
     );
 
-    for (label, extra_args) in
-        [("a connection for each transaction", &["-C"][..]), ("eight long connections", &[])]
-    {
+    for (label, extra_args) in [
+        ("a connection for each transaction", &["-C"][..]),
+        ("eight long connections", &[]),
+    ] {
         println!("-- {label}");
         run_pgbench_with_kills(address, dir.path(), extra_args);
     }
@@ -98,11 +136,18 @@ fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: 
     site.wait_for_members(3);
     let back = start.elapsed();
     let counts = |site: &Site| {
-        site.agents.iter().map(|agent| count_sessions(site, &agent.id, true)).collect::<Vec<_>>()
+        site.agents
+            .iter()
+            .map(|agent| count_sessions(site, &agent.id, true))
+            .collect::<Vec<_>>()
     };
     let before = counts(&site);
     until(40);
-    let taken: Vec<_> = counts(&site).iter().zip(&before).map(|(after, before)| after - before).collect();
+    let taken: Vec<_> = counts(&site)
+        .iter()
+        .zip(&before)
+        .map(|(after, before)| after - before)
+        .collect();
     let name = &site.agents[follower].name;
     println!(
         "{name} was ready again at {back:.1?}; sessions taken by each member from then to 40 s: {taken:?}"
@@ -111,21 +156,39 @@ fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: 
     kill_agent_and_verify(&mut site, leader, &port);
     let status = long.wait().expect("pgbench can be waited for");
     let log_text = fs::read_to_string(&log).unwrap_or_default();
-    for line in log_text.lines().filter(|line| line.contains("aborted") || line.contains("error")) {
+    for line in log_text
+        .lines()
+        .filter(|line| line.contains("aborted") || line.contains("error"))
+    {
         println!("   {line}");
     }
-    let aborted = log_text.lines().filter(|line| line.contains("client") && line.contains("aborted")).count();
-    println!("long pgbench: {status}, {aborted} of 8 clients aborted; {}", summarize_pgbench(&log_text));
-    println!("sessions that did not end by themselves: {}", format_failed_sessions(&site));
+    let aborted = log_text
+        .lines()
+        .filter(|line| line.contains("client") && line.contains("aborted"))
+        .count();
+    println!(
+        "long pgbench: {status}, {aborted} of 8 clients aborted; {}",
+        summarize_pgbench(&log_text)
+    );
+    println!(
+        "sessions that did not end by themselves: {}",
+        format_failed_sessions(&site)
+    );
 }
 
 /// Kills an agent and prints its session count, then checks that a new pgbench run has no errors.
 fn kill_agent_and_verify(site: &mut Site, index: usize, port: &str) {
     let session_count = count_sessions(site, &site.agents[index].id, false);
     site.agents[index].process.kill();
-    let clean = run_checked("pgbench", &pgbench_args(port, &["-C", "-c", "4", "-T", "4"]));
+    let clean = run_checked(
+        "pgbench",
+        &pgbench_args(port, &["-C", "-c", "4", "-T", "4"]),
+    );
     let output = combined_output(&clean);
-    assert!(!output.contains("aborted"), "a pgbench started after the kill is clean: {output}");
+    assert!(
+        !output.contains("aborted"),
+        "a pgbench started after the kill is clean: {output}"
+    );
     println!(
         "killed {} with about {session_count} sessions; pgbench right after: {}",
         site.agents[index].name,
@@ -135,27 +198,57 @@ fn kill_agent_and_verify(site: &mut Site, index: usize, port: &str) {
 
 /// Formats the number of failed sessions by outcome and agent, from the gateway's session records.
 fn format_failed_sessions(site: &Site) -> String {
-    let records = site.run_json(&["sessions", "list", "--group", GROUP, "--all", "--limit", "100000"]);
-    let records = records.as_array().or_else(|| records["sessions"].as_array()).cloned().unwrap_or_default();
+    let records = site.run_json(&[
+        "sessions", "list", "--group", GROUP, "--all", "--limit", "100000",
+    ]);
+    let records = records
+        .as_array()
+        .or_else(|| records["sessions"].as_array())
+        .cloned()
+        .unwrap_or_default();
     let mut counts = BTreeMap::new();
-    for record in records.iter().filter(|record| record["outcome"] != "closed" && record["outcome"] != "open")
+    for record in records
+        .iter()
+        .filter(|record| record["outcome"] != "closed" && record["outcome"] != "open")
     {
-        let name = |id: &str| site.agents.iter().find(|agent| agent.id == id).map(|agent| agent.name.clone());
-        let member = record["agent_id"].as_str().and_then(name).unwrap_or_else(|| "no member".to_owned());
-        *counts.entry(format!("{} on {member}", record["outcome"])).or_insert(0) += 1;
+        let name = |id: &str| {
+            site.agents
+                .iter()
+                .find(|agent| agent.id == id)
+                .map(|agent| agent.name.clone())
+        };
+        let member = record["agent_id"]
+            .as_str()
+            .and_then(name)
+            .unwrap_or_else(|| "no member".to_owned());
+        *counts
+            .entry(format!("{} on {member}", record["outcome"]))
+            .or_insert(0) += 1;
     }
     format!("{counts:?}")
 }
 
 fn count_sessions(site: &Site, member: &str, all: bool) -> usize {
-    let mut args = vec!["sessions", "list", "--group", GROUP, "--agent", member, "--limit", "100000"];
+    let mut args = vec![
+        "sessions", "list", "--group", GROUP, "--agent", member, "--limit", "100000",
+    ];
     args.extend(all.then_some("--all"));
     let sessions = site.run_json(&args);
-    sessions.as_array().or_else(|| sessions["sessions"].as_array()).map_or(0, Vec::len)
+    sessions
+        .as_array()
+        .or_else(|| sessions["sessions"].as_array())
+        .map_or(0, Vec::len)
 }
 
 fn summarize_pgbench(output: &str) -> String {
-    let wanted = ["number of transactions actually", "number of failed", "tps =", "latency average"];
-    let lines = output.lines().filter(|line| wanted.iter().any(|start| line.starts_with(start)));
+    let wanted = [
+        "number of transactions actually",
+        "number of failed",
+        "tps =",
+        "latency average",
+    ];
+    let lines = output
+        .lines()
+        .filter(|line| wanted.iter().any(|start| line.starts_with(start)));
     lines.collect::<Vec<_>>().join("; ")
 }

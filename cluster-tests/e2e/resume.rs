@@ -6,8 +6,8 @@ use warren_testkit::{
     Site, eventually,
     faults::relay::CutScope,
     load::{
-        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveSummary, InteractiveTarget,
-        TransferSizes,
+        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveSummary,
+        InteractiveTarget, TransferSizes,
     },
 };
 
@@ -33,14 +33,23 @@ fn transfer_with_cuts(rate: u64) {
     let bulk = site.create_resource("bulk", exchange.address);
     let answers = site.create_resource("answers", InteractiveTarget::new().address);
     let interactive = InteractiveLoad::start(answers, INTERACTIVE_SESSIONS, REQUEST_INTERVAL, seed);
-    let sizes = TransferSizes { up: BYTES_PER_SESSION, down: BYTES_PER_SESSION };
+    let sizes = TransferSizes {
+        up: BYTES_PER_SESSION,
+        down: BYTES_PER_SESSION,
+    };
     let start = Instant::now();
     let bulks = BulkLoad::start(
         bulk,
-        (0..BULK_SESSIONS).map(|number| BulkSession { seed: seed + number, sizes, rate }),
+        (0..BULK_SESSIONS).map(|number| BulkSession {
+            seed: seed + number,
+            sizes,
+            rate,
+        }),
     );
     let cutter = relay.cut_every(CUT_INTERVAL, CutScope::All, seed);
-    eventually("all bytes are moved", TRANSFER_TIMEOUT, || bulks.is_finished().then_some(()));
+    eventually("all bytes are moved", TRANSFER_TIMEOUT, || {
+        bulks.is_finished().then_some(())
+    });
     let elapsed = start.elapsed();
     let lost = bulks.finish(&exchange);
     let inside = cutter.mid_transfer_cuts();
@@ -51,11 +60,24 @@ fn transfer_with_cuts(rate: u64) {
         "seed {seed}: {BULK_SESSIONS} sessions in {elapsed:.1?}, {moved:.0} MB/s each way, {} lost or wrong",
         lost.len()
     );
-    println!("{cuts} connections cut, {inside} of them in the midst of data; {} were made", relay.accepted());
+    println!(
+        "{cuts} connections cut, {inside} of them in the midst of data; {} were made",
+        relay.accepted()
+    );
     print_summary(&summary);
-    println!("gateway: {} MiB resident", site.gateway.resident_bytes() >> 20);
-    println!("agent: {} MiB resident", site.agents[0].process.resident_bytes() >> 20);
-    assert!(lost.is_empty() && summary.failures.is_empty(), "{lost:?} {:?}", summary.failures.first());
+    println!(
+        "gateway: {} MiB resident",
+        site.gateway.resident_bytes() >> 20
+    );
+    println!(
+        "agent: {} MiB resident",
+        site.agents[0].process.resident_bytes() >> 20
+    );
+    assert!(
+        lost.is_empty() && summary.failures.is_empty(),
+        "{lost:?} {:?}",
+        summary.failures.first()
+    );
 }
 
 /// Prints the latency and failure count of the interactive sessions.

@@ -19,10 +19,22 @@ pub(crate) fn run_test() {
     let home = dir.path();
     let address = free_address();
     for key in ["host", "user"] {
-        run_checked("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", path_str(&home.join(key))]);
+        run_checked(
+            "ssh-keygen",
+            &[
+                "-q",
+                "-t",
+                "ed25519",
+                "-N",
+                "",
+                "-f",
+                path_str(&home.join(key)),
+            ],
+        );
     }
     fs::copy(home.join("user.pub"), home.join("authorized")).expect("a key file");
-    fs::set_permissions(home.join("authorized"), PermissionsExt::from_mode(0o600)).expect("private");
+    fs::set_permissions(home.join("authorized"), PermissionsExt::from_mode(0o600))
+        .expect("private");
     fs::create_dir_all("/run/sshd").expect("sshd's own directory");
     let config = format!(
         "ListenAddress {address}\nHostKey {0}/host\nAuthorizedKeysFile {0}/authorized\nStrictModes no\nUsePAM no\n\
@@ -31,13 +43,21 @@ pub(crate) fn run_test() {
     );
     fs::write(home.join("sshd_config"), config).expect("a config");
     let mut sshd = Command::new("/usr/sbin/sshd");
-    sshd.args(["-D", "-f", path_str(&home.join("sshd_config")), "-E", path_str(&home.join("sshd.log"))]);
+    sshd.args([
+        "-D",
+        "-f",
+        path_str(&home.join("sshd_config")),
+        "-E",
+        path_str(&home.join("sshd.log")),
+    ]);
     let _sshd = ServerProcess::start(&mut sshd, address);
 
     let site = Site::with_agents(3);
     let port = site.create_resource("files", address);
     let sent = home.join("sent");
-    let mut random = File::open("/dev/urandom").expect("random bytes").take(FILE_BYTES);
+    let mut random = File::open("/dev/urandom")
+        .expect("random bytes")
+        .take(FILE_BYTES);
     io::copy(&mut random, &mut File::create(&sent).expect("a file")).expect("a gibibyte");
     let batch = home.join("batch");
     for (operation, line) in [
@@ -72,11 +92,20 @@ pub(crate) fn run_test() {
     }
     let sums = run_checked(
         "sha256sum",
-        &[path_str(&sent), path_str(&home.join("kept")), path_str(&home.join("got"))],
+        &[
+            path_str(&sent),
+            path_str(&home.join("kept")),
+            path_str(&home.join("got")),
+        ],
     );
     let sums = combined_output(&sums);
-    let mut digests = sums.lines().filter_map(|line| line.split_whitespace().next());
+    let mut digests = sums
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
     let first = digests.next().expect("three digests").to_owned();
-    assert!(digests.all(|digest| digest == first), "the files differ:\n{sums}");
+    assert!(
+        digests.all(|digest| digest == first),
+        "the files differ:\n{sums}"
+    );
     println!("sha256 {first}: sent, kept and got are equal");
 }

@@ -28,11 +28,16 @@ pub(crate) fn run_benchmark() {
             interactive.live_sessions() == FAST_SESSIONS
         });
         let summary = interactive.finish();
-        assert!(summary.failures.is_empty(), "{:?}", summary.failures.first());
+        assert!(
+            summary.failures.is_empty(),
+            "{:?}",
+            summary.failures.first()
+        );
         summary
     };
     drop(run());
-    let resident = || [&site.gateway, &site.agents[0].process].map(|one| one.resident_bytes() >> 10);
+    let resident =
+        || [&site.gateway, &site.agents[0].process].map(|one| one.resident_bytes() >> 10);
     let mut ratios = Vec::new();
     for round in 1..=ROUNDS {
         let before = resident();
@@ -58,5 +63,8 @@ pub(crate) fn run_benchmark() {
         ratios[0],
         ratios[ROUNDS - 1]
     );
-    println!("the target could say {} KiB in all", flood.bytes_sent() >> 10);
+    println!(
+        "the target could say {} KiB in all",
+        flood.bytes_sent() >> 10
+    );
 }

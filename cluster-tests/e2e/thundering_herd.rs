@@ -11,7 +11,9 @@ use std::{
 };
 
 use clap::Parser;
-use warren_testkit::{Site, assert_holds, eventually, http, load::connect_load::ConnectLoad, target};
+use warren_testkit::{
+    Site, assert_holds, eventually, http, load::connect_load::ConnectLoad, target,
+};
 
 mod noisy_neighbor;
 
@@ -29,7 +31,10 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(240);
 const STABILIZE_DELAY: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Parser)]
-#[command(name = "e2e thundering_herd", about = "Many agents lose their gateway at once")]
+#[command(
+    name = "e2e thundering_herd",
+    about = "Many agents lose their gateway at once"
+)]
 struct StormArgs {
     /// Agents, each with two tunnels
     #[arg(long, default_value_t = 1000)]
@@ -63,7 +68,10 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     }
     for &downtime in &args.away {
         for round in 1..=args.rounds {
-            println!("{}", fleet.measure_gateway_restart(Duration::from_secs(downtime), round));
+            println!(
+                "{}",
+                fleet.measure_gateway_restart(Duration::from_secs(downtime), round)
+            );
         }
     }
     ExitCode::SUCCESS
@@ -95,8 +103,17 @@ impl AgentFleet {
         let started = Instant::now();
         let herds = Herd::start_all(&site.url(), &site.ca_path(), &file, &dir, args.agents);
         let agents = u64::try_from(args.agents).expect("a count");
-        let expected = HerdCounts { agents, connected: agents, tunnels: 2 * agents };
-        let mut fleet = Self { site, herds, expected, targets: Vec::new() };
+        let expected = HerdCounts {
+            agents,
+            connected: agents,
+            tunnels: 2 * agents,
+        };
+        let mut fleet = Self {
+            site,
+            herds,
+            expected,
+            targets: Vec::new(),
+        };
         eventually("all agents have their tunnels", ENROLL_TIMEOUT, || {
             (fleet.counts() == fleet.expected).then_some(())
         });
@@ -110,10 +127,21 @@ impl AgentFleet {
         let echo = target::echo().to_string();
         for number in 0..ACTIVE_RESOURCES.min(groups) {
             let group = format!("site-{number}");
-            let create = ["resources", "create", "echo", "--group", &group, "--target", &echo];
+            let create = [
+                "resources",
+                "create",
+                "echo",
+                "--group",
+                &group,
+                "--target",
+                &echo,
+            ];
             // The newest groups may not be ready yet.
             let (listen, _) = eventually("the resource is created", GROUP_READY_TIMEOUT, || {
-                fleet.site.run(&create).try_json()?["listen"].as_str()?.parse().ok()
+                fleet.site.run(&create).try_json()?["listen"]
+                    .as_str()?
+                    .parse()
+                    .ok()
             });
             fleet.targets.push(listen);
         }
@@ -125,13 +153,18 @@ impl AgentFleet {
         assert_holds("the tunnels stabilize", STABILIZE_DELAY, || true);
         let idle = (cpu_seconds(self.site.gateway.pid()) - idle) / STABILIZE_DELAY.as_secs_f64();
         let before = self.site.gateway.resident_bytes();
-        let calls: Vec<ConnectLoad> =
-            self.targets.iter().map(|at| ConnectLoad::start(*at, 1, OPEN_INTERVAL)).collect();
+        let calls: Vec<ConnectLoad> = self
+            .targets
+            .iter()
+            .map(|at| ConnectLoad::start(*at, 1, OPEN_INTERVAL))
+            .collect();
         assert_holds("callers are running", Duration::from_secs(1), || true);
         self.site.kill_gateway();
-        eventually("all agents are disconnected", Duration::from_secs(10), || {
-            (self.counts().connected == 0).then_some(())
-        });
+        eventually(
+            "all agents are disconnected",
+            Duration::from_secs(10),
+            || (self.counts().connected == 0).then_some(()),
+        );
         assert_holds("the gateway is down", downtime, || true);
         self.site.restart_gateway();
         let restarted_at = Instant::now();
@@ -152,7 +185,10 @@ impl AgentFleet {
             .filter(|open| open.started > restarted_at)
             .collect();
         let failed = opens.iter().filter(|open| open.outcome.is_err());
-        let last = failed.clone().map(|open| (open.started - restarted_at).as_secs_f64()).fold(0.0, f64::max);
+        let last = failed
+            .clone()
+            .map(|open| (open.started - restarted_at).as_secs_f64())
+            .fold(0.0, f64::max);
         let metrics = http::metrics(self.site.gateway.address("metrics"));
         format!(
             "away {} s, round {round}: agents back 50 % {:.1?}, 99 % {:.1?}, all {:.1?}, all tunnels {:.1?}; most in 1 s {}; \
@@ -173,7 +209,10 @@ impl AgentFleet {
     }
 
     fn counts(&mut self) -> HerdCounts {
-        self.herds.iter_mut().map(Herd::counts).fold(HerdCounts::default(), HerdCounts::plus)
+        self.herds
+            .iter_mut()
+            .map(Herd::counts)
+            .fold(HerdCounts::default(), HerdCounts::plus)
     }
 }
 
@@ -204,8 +243,11 @@ impl ReconnectCurve {
     /// Returns the largest number of agents that reconnected within one second.
     fn peak_per_second(&self) -> u64 {
         let within = |&(at, reached): &(Duration, u64)| {
-            let later =
-                self.points.iter().take_while(|(then, _)| *then <= at + Duration::from_secs(1)).last();
+            let later = self
+                .points
+                .iter()
+                .take_while(|(then, _)| *then <= at + Duration::from_secs(1))
+                .last();
             later.map_or(0, |(_, then)| then.saturating_sub(reached))
         };
         self.points.iter().map(within).max().unwrap_or(0)
@@ -217,8 +259,18 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // utime and stime are fields 14 and 15, in hundredths of a second. Skip the name, which may contain
     // spaces.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index).and_then(|ticks| ticks.parse::<f64>().ok()).unwrap_or(0.0);
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
+    let ticks = |index: usize| {
+        fields
+            .get(index)
+            .and_then(|ticks| ticks.parse::<f64>().ok())
+            .unwrap_or(0.0)
+    };
     (ticks(11) + ticks(12)) / 100.0
 }
 

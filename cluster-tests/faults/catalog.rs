@@ -8,20 +8,31 @@ use super::{
 };
 
 const NO_REQUIREMENTS: &[Requirement] = &[];
-const NEEDS_NFTABLES: &[Requirement] =
-    &[Requirement::Root, Requirement::Namespaces, Requirement::Program("nft")];
+const NEEDS_NFTABLES: &[Requirement] = &[
+    Requirement::Root,
+    Requirement::Namespaces,
+    Requirement::Program("nft"),
+];
 const NEEDS_MOUNTS: &[Requirement] = &[Requirement::Root, Requirement::Namespaces];
 const NEEDS_STRACE: &[Requirement] = &[Requirement::Root, Requirement::Program("strace")];
 const NEEDS_FAKETIME: &[Requirement] = &[Requirement::FakeTime];
 
 /// A short test that runs in the regular test suite.
 const fn in_suite(needs: &'static [Requirement], run: fn(&mut super::Recorder)) -> FaultTest {
-    FaultTest { needs, in_suite: true, run }
+    FaultTest {
+        needs,
+        in_suite: true,
+        run,
+    }
 }
 
 /// A test that only `e2e faults` runs, because it is slow or overlaps with other scenarios.
 const fn e2e_only(needs: &'static [Requirement], run: fn(&mut super::Recorder)) -> FaultTest {
-    FaultTest { needs, in_suite: false, run }
+    FaultTest {
+        needs,
+        in_suite: false,
+        run,
+    }
 }
 
 /// All fault cases, ordered by number.
@@ -41,7 +52,13 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "The leader crashes during a membership change",
         injection: "`kill -9` while a fourth member is being promoted to voter",
         expected: "All members agree on who the leader is and who is in the group. Writes resume within 1 s.",
-        coverage: Measured(e2e_only(NO_REQUIREMENTS, group::leader_killed_during_membership_change), ""),
+        coverage: Measured(
+            e2e_only(
+                NO_REQUIREMENTS,
+                group::leader_killed_during_membership_change,
+            ),
+            "",
+        ),
     },
     FaultCase {
         number: 3,
@@ -65,7 +82,10 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "All three members are partitioned from each other",
         injection: "nftables blocks peer traffic for at least 4 s, while tunnels stay up and the relay is turned off",
         expected: "Config writes are not acknowledged, but callers can still open sessions. Writes resume within 5 s after the partition heals.",
-        coverage: Measured(in_suite(NEEDS_NFTABLES, partitions::all_members_isolated), ""),
+        coverage: Measured(
+            in_suite(NEEDS_NFTABLES, partitions::all_members_isolated),
+            "",
+        ),
     },
     FaultCase {
         number: 6,
@@ -89,7 +109,10 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "The clock jumps forward and back by an hour",
         injection: "libfaketime changes the clock while the leader is running",
         expected: "No election is held, and no tunnel or session is lost.",
-        coverage: Measured(in_suite(NEEDS_FAKETIME, clocks::clock_jumps_on_one_member), ""),
+        coverage: Measured(
+            in_suite(NEEDS_FAKETIME, clocks::clock_jumps_on_one_member),
+            "",
+        ),
     },
     FaultCase {
         number: 9,
@@ -154,7 +177,10 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         injection: "A member misses 1,050 writes, and the leader is killed while that member is catching up",
         expected: "The member catches up from the current leader within 5 s.",
         coverage: Measured(
-            e2e_only(NO_REQUIREMENTS, group::leader_killed_during_snapshot_transfer),
+            e2e_only(
+                NO_REQUIREMENTS,
+                group::leader_killed_during_snapshot_transfer,
+            ),
             "`group`: `new_member_gets_snapshot_after_compaction`, `file_stays_small_after_100k_changes`",
         ),
     },
@@ -193,14 +219,19 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "A middlebox drops connections that are idle for a minute",
         injection: "The longest gap in tunnel traffic is measured with 300 idle sessions",
         expected: "Each end of a tunnel sends a keepalive at least every 6 s. No session is lost.",
-        coverage: Measured(e2e_only(NO_REQUIREMENTS, tunnels::idle_tunnels_send_keepalives), ""),
+        coverage: Measured(
+            e2e_only(NO_REQUIREMENTS, tunnels::idle_tunnels_send_keepalives),
+            "",
+        ),
     },
     FaultCase {
         number: 20,
         fault: "A tunnel answers pings but carries no data",
         injection: "A scripted tunnel peer",
         expected: "The tunnel is replaced within 25 s.",
-        coverage: ExistingTests("`tunnel_liveness`; `proxy`: `tunnel_failing_echo_checks_is_closed`"),
+        coverage: ExistingTests(
+            "`tunnel_liveness`; `proxy`: `tunnel_failing_echo_checks_is_closed`",
+        ),
     },
     FaultCase {
         number: 21,
@@ -224,7 +255,10 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "An agent crashes",
         injection: "`kill -9` of one of three agents, with 300 open sessions and 200 new sessions/s",
         expected: "The next session opens within 100 ms. A new session fails only if the agent crashes while opening it. Established sessions on that agent are reset when the agent restarts or when its peers confirm the crash. The other agents share the load evenly.",
-        coverage: Measured(in_suite(NO_REQUIREMENTS, members::agent_killed), "`failover`; `e2e postgres`"),
+        coverage: Measured(
+            in_suite(NO_REQUIREMENTS, members::agent_killed),
+            "`failover`; `e2e postgres`",
+        ),
     },
     FaultCase {
         number: 24,
@@ -283,14 +317,20 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "A target does not respond",
         injection: "A listener with a full accept queue",
         expected: "The gateway tries two agents and returns an error to the caller within 10.5 s. Sessions to other targets open within 100 ms.",
-        coverage: Measured(e2e_only(NO_REQUIREMENTS, targets::target_does_not_respond), "`target_failures`"),
+        coverage: Measured(
+            e2e_only(NO_REQUIREMENTS, targets::target_does_not_respond),
+            "`target_failures`",
+        ),
     },
     FaultCase {
         number: 31,
         fault: "A target is unreachable from one agent",
         injection: "nftables rejects connections on that agent's host",
         expected: "All sessions open successfully. The gateway stops choosing that agent after at most 5 failed attempts. The agent is eligible for sessions again within 15 s after the fault ends.",
-        coverage: Measured(in_suite(NEEDS_NFTABLES, members::target_unreachable_from_one_agent), ""),
+        coverage: Measured(
+            in_suite(NEEDS_NFTABLES, members::target_unreachable_from_one_agent),
+            "",
+        ),
     },
     FaultCase {
         number: 32,
@@ -326,7 +366,9 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "A peer sends malformed frames or a flood of resets",
         injection: "Scripted tunnel peers and fuzzers",
         expected: "The peer's tunnel closes with a protocol error, and other tunnels are unaffected.",
-        coverage: ExistingTests("`malformed_frames`; `tunnel`: `machine/tests/violations`, the fuzz targets"),
+        coverage: ExistingTests(
+            "`malformed_frames`; `tunnel`: `machine/tests/violations`, the fuzz targets",
+        ),
     },
     FaultCase {
         number: 36,
@@ -381,7 +423,10 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         fault: "Members restart faster than the group stabilizes",
         injection: "Each member is killed with `kill -9` and restarted as soon as the previous one is ready",
         expected: "A new session fails only if its agent is killed while opening it. Writes resume within 2 s of the last restart.",
-        coverage: Measured(in_suite(NO_REQUIREMENTS, members::rapid_rolling_restart), ""),
+        coverage: Measured(
+            in_suite(NO_REQUIREMENTS, members::rapid_rolling_restart),
+            "",
+        ),
     },
     FaultCase {
         number: 42,

@@ -47,21 +47,47 @@ impl ConfigWriter {
         site.create_resource(RESOURCE_NAME, "127.0.0.1:9");
         let admin = site.admin_client();
         let config: ConfigDocument = admin
-            .call("Config/Get", GetConfigRequest { group: GROUP.to_owned() }, RPC_TIMEOUT)
+            .call(
+                "Config/Get",
+                GetConfigRequest {
+                    group: GROUP.to_owned(),
+                },
+                RPC_TIMEOUT,
+            )
             .expect("config of a healthy group");
         let head = format!("  {RESOURCE_NAME}:\n");
-        let (before, after) = config.document.split_once(&head).expect("the resource was just created");
-        let template = (format!("{before}{head}    description: n"), format!("\n{after}"));
-        Self { admin, template, next: 0 }
+        let (before, after) = config
+            .document
+            .split_once(&head)
+            .expect("the resource was just created");
+        let template = (
+            format!("{before}{head}    description: n"),
+            format!("\n{after}"),
+        );
+        Self {
+            admin,
+            template,
+            next: 0,
+        }
     }
 
     pub(super) fn write(&mut self) -> WriteAttempt {
         self.next += 1;
         let (before, after) = &self.template;
         let document = format!("{before}{}{after}", self.next);
-        let request = SetConfigRequest { group: GROUP.to_owned(), document, expected_revision: None };
-        let outcome = self.admin.call::<_, RevisionResponse>("Config/Set", request, RPC_TIMEOUT).map(drop);
-        WriteAttempt { finished_at: Instant::now(), outcome }
+        let request = SetConfigRequest {
+            group: GROUP.to_owned(),
+            document,
+            expected_revision: None,
+        };
+        let outcome = self
+            .admin
+            .call::<_, RevisionResponse>("Config/Set", request, RPC_TIMEOUT)
+            .map(drop);
+        WriteAttempt {
+            finished_at: Instant::now(),
+            outcome,
+        }
     }
 
     pub(super) fn start(mut self) -> BackgroundWriter {
@@ -71,10 +97,16 @@ impl ConfigWriter {
         worker.spawn(move |stop| {
             while !stop.is_set() {
                 let edit = self.write();
-                attempts.lock().unwrap_or_else(PoisonError::into_inner).push(edit);
+                attempts
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(edit);
             }
         });
-        BackgroundWriter { attempts: all, worker }
+        BackgroundWriter {
+            attempts: all,
+            worker,
+        }
     }
 }
 
@@ -84,7 +116,9 @@ impl BackgroundWriter {
         let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
         attempts
             .iter()
-            .filter(|edit| edit.outcome.is_ok() && moment.is_none_or(|from| edit.finished_at > from))
+            .filter(|edit| {
+                edit.outcome.is_ok() && moment.is_none_or(|from| edit.finished_at > from)
+            })
             .count()
     }
 
@@ -99,8 +133,13 @@ impl BackgroundWriter {
 /// Returns when the first write that started after `since` succeeded.
 pub(super) fn writes_resumed_at(attempts: &[WriteAttempt], since: Instant) -> Option<Instant> {
     // Writes are sequential, so only the first one to finish was already in flight.
-    let mut later = attempts.iter().filter(|edit| edit.finished_at > since).skip(1);
-    later.find(|edit| edit.outcome.is_ok()).map(|edit| edit.finished_at)
+    let mut later = attempts
+        .iter()
+        .filter(|edit| edit.finished_at > since)
+        .skip(1);
+    later
+        .find(|edit| edit.outcome.is_ok())
+        .map(|edit| edit.finished_at)
 }
 
 #[cfg(test)]
@@ -111,9 +150,17 @@ mod tests {
     fn in_flight_success_does_not_count_as_recovery() {
         let since = Instant::now();
         let at = |millis| since + Duration::from_millis(millis);
-        let edit = |millis, outcome| WriteAttempt { finished_at: at(millis), outcome };
+        let edit = |millis, outcome| WriteAttempt {
+            finished_at: at(millis),
+            outcome,
+        };
         let no_response = || Err(RpcError::NoResponse("gone".to_owned()));
-        let attempts = [edit(1, Ok(())), edit(5, no_response()), edit(350, Ok(())), edit(900, Ok(()))];
+        let attempts = [
+            edit(1, Ok(())),
+            edit(5, no_response()),
+            edit(350, Ok(())),
+            edit(900, Ok(())),
+        ];
         assert_eq!(writes_resumed_at(&attempts, since), Some(at(350)));
         assert_eq!(writes_resumed_at(&attempts[..2], since), None);
     }

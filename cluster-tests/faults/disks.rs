@@ -45,13 +45,22 @@ pub(super) fn disk_fills_up(recorder: &mut Recorder) {
         scrape_raft_status(metrics_addr).filter(|raft| raft.stopped)
     });
     eventually("the member logs a warning", WAIT_TIMEOUT, || {
-        site.agents[0].process.log().contains("pausing Raft until disk space is available").then_some(())
+        site.agents[0]
+            .process
+            .log()
+            .contains("pausing Raft until disk space is available")
+            .then_some(())
     });
     recorder.record_count("writes until the disk was full", number);
     recorder.record_duration("fault detected", start.elapsed());
     let start = Instant::now();
     write_until_acknowledged(&site, "after");
-    recorder.check_duration("next write", start.elapsed(), WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+    recorder.check_duration(
+        "next write",
+        start.elapsed(),
+        WRITE_RECOVERY_LIMIT,
+        WAIT_TIMEOUT,
+    );
     recorder.record_count("faults that affected the leader", usize::from(was_leader));
     recorder.check_count("sessions lost", held.count_lost(), 0);
     caller::open_echo(echo).expect("callers are served");
@@ -94,7 +103,8 @@ pub(super) fn fsync_is_slow_then_fails(recorder: &mut Recorder) {
     let mut slowest_write = Duration::ZERO;
     assert_holds("callers are served", Duration::from_secs(4), || {
         if number % 20 == 0 {
-            slowest_write = slowest_write.max(write_until_acknowledged(&site, &format!("one-{number}")));
+            slowest_write =
+                slowest_write.max(write_until_acknowledged(&site, &format!("one-{number}")));
         }
         number += 1;
         let start = Instant::now();
@@ -107,7 +117,12 @@ pub(super) fn fsync_is_slow_then_fails(recorder: &mut Recorder) {
         (added_append_time() >= FSYNC_DELAY).then_some(())
     });
     drop(syncs);
-    recorder.check_duration("write during the fault", slowest_write, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+    recorder.check_duration(
+        "write during the fault",
+        slowest_write,
+        WRITE_RECOVERY_LIMIT,
+        WAIT_TIMEOUT,
+    );
     recorder.check_duration(
         "slowest metrics response",
         slowest_scrape,
@@ -121,17 +136,30 @@ pub(super) fn fsync_is_slow_then_fails(recorder: &mut Recorder) {
     let mut number = 0;
     eventually("the member stops Raft", WAIT_TIMEOUT, || {
         number += 1;
-        slowest_write = slowest_write.max(write_until_acknowledged(&site, &format!("failing-{number}")));
+        slowest_write = slowest_write.max(write_until_acknowledged(
+            &site,
+            &format!("failing-{number}"),
+        ));
         scrape_raft_status(addresses[follower]).filter(|raft| raft.stopped)
     });
     drop(syncs);
-    recorder.check_duration("write while fsync fails", slowest_write, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+    recorder.check_duration(
+        "write while fsync fails",
+        slowest_write,
+        WRITE_RECOVERY_LIMIT,
+        WAIT_TIMEOUT,
+    );
     recorder.check_count("sessions lost", held.count_lost(), 0);
     let start = Instant::now();
     site.agents[follower].restart();
     site.agents[follower].process.wait_ready();
     site.wait_for_members(3);
-    recorder.check_duration("recovery after restart", start.elapsed(), Duration::from_secs(5), WAIT_TIMEOUT);
+    recorder.check_duration(
+        "recovery after restart",
+        start.elapsed(),
+        Duration::from_secs(5),
+        WAIT_TIMEOUT,
+    );
 }
 
 /// Fault 11: a follower's Raft log has flipped bits.
@@ -153,14 +181,22 @@ pub(super) fn log_is_corrupted(recorder: &mut Recorder) {
     fs::write(&path, file).expect("a member's log");
     agent.restart();
     let start = Instant::now();
-    let id = agent.process.wait_ready()["id"].as_str().expect("an id").to_owned();
+    let id = agent.process.wait_ready()["id"]
+        .as_str()
+        .expect("an id")
+        .to_owned();
     assert_eq!(id, agent.id, "the agent keeps its ID");
     let log = agent.process.log();
     assert!(log.contains("Raft log is corrupt"), "{log}");
     recorder.check_count("panics", log.matches("panicked").count(), 0);
     let write_start = Instant::now();
     write_until_acknowledged(&site, "after");
-    recorder.check_duration("next write", write_start.elapsed(), WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+    recorder.check_duration(
+        "next write",
+        write_start.elapsed(),
+        WRITE_RECOVERY_LIMIT,
+        WAIT_TIMEOUT,
+    );
     site.wait_for_members(3);
     recorder.check_duration(
         "time to rejoin as a voter",
@@ -177,7 +213,10 @@ fn reenroll_with_new_id(recorder: &mut Recorder, site: &mut Site, index: usize) 
     let old_id = agent.id.clone();
     let start = Instant::now();
     agent.restart();
-    let new_id = agent.process.wait_ready()["id"].as_str().expect("an id").to_owned();
+    let new_id = agent.process.wait_ready()["id"]
+        .as_str()
+        .expect("an id")
+        .to_owned();
     assert_ne!(new_id, old_id, "ids are never used twice");
     eventually("the member is a voter", WAIT_TIMEOUT, || {
         (site.member(&new_id)["role"] == "voter").then_some(())
@@ -198,6 +237,10 @@ pub(super) fn data_dir_is_wiped(recorder: &mut Recorder) {
     agent.process.kill();
     fs::remove_dir_all(agent.data_dir()).expect("agent data directory");
     reenroll_with_new_id(recorder, &mut site, follower);
-    let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
+    let logs = site
+        .agents
+        .iter()
+        .map(|agent| agent.process.log())
+        .collect::<String>();
     recorder.check_count("panics", logs.matches("panicked").count(), 0);
 }

@@ -14,8 +14,8 @@ use super::{
     config_writes::{ConfigWriter, writes_resumed_at},
     members::{Crash, check_failed_opens},
     support::{
-        HeldSessions, Timestamp, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, metrics_addresses, resource_names,
-        scrape_raft_status, wait_for_no_quorum_error, write_until_acknowledged,
+        HeldSessions, Timestamp, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, metrics_addresses,
+        resource_names, scrape_raft_status, wait_for_no_quorum_error, write_until_acknowledged,
     },
 };
 
@@ -34,7 +34,9 @@ pub(super) fn leader_killed(recorder: &mut Recorder) {
     eventually("writes succeed", WAIT_TIMEOUT, || {
         (background_writer.successes_since(None) > 5).then_some(())
     });
-    warren_testkit::wait::sleep_until(Instant::now() + Duration::from_millis(recorder.random_below(60)));
+    warren_testkit::wait::sleep_until(
+        Instant::now() + Duration::from_millis(recorder.random_below(60)),
+    );
     let killed = Timestamp::now();
     leader.process.kill();
     let dead = Instant::now();
@@ -42,17 +44,38 @@ pub(super) fn leader_killed(recorder: &mut Recorder) {
         (background_writer.successes_since(Some(dead)) > 20).then_some(())
     });
     let attempts = background_writer.finish();
-    let write_outage = writes_resumed_at(&attempts, dead).expect("writes have resumed") - killed.instant;
-    recorder.check_duration("writes resume", write_outage, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+    let write_outage =
+        writes_resumed_at(&attempts, dead).expect("writes have resumed") - killed.instant;
+    recorder.check_duration(
+        "writes resume",
+        write_outage,
+        WRITE_RECOVERY_LIMIT,
+        WAIT_TIMEOUT,
+    );
     // Break the outage down into phases, using the survivors' logs.
-    let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
+    let logs = site
+        .agents
+        .iter()
+        .map(|agent| agent.process.log())
+        .collect::<String>();
     let election_started = killed.time_to_first_match(&logs, "starting leader election");
     let leader_elected = killed.time_to_last_match(&logs, "leader changed leader=");
     recorder.record_duration("time to start an election", election_started);
-    recorder.record_duration("election duration", leader_elected.saturating_sub(election_started));
-    recorder.record_duration("first write after the election", write_outage.saturating_sub(leader_elected));
-    let acknowledged = attempts.iter().filter(|attempt| attempt.outcome.is_ok()).count();
-    let failures = attempts.iter().filter_map(|attempt| attempt.outcome.as_ref().err());
+    recorder.record_duration(
+        "election duration",
+        leader_elected.saturating_sub(election_started),
+    );
+    recorder.record_duration(
+        "first write after the election",
+        write_outage.saturating_sub(leader_elected),
+    );
+    let acknowledged = attempts
+        .iter()
+        .filter(|attempt| attempt.outcome.is_ok())
+        .count();
+    let failures = attempts
+        .iter()
+        .filter_map(|attempt| attempt.outcome.as_ref().err());
     let indeterminate = failures.clone().filter(|failure| match failure {
         RpcError::NotSent(_) => false,
         RpcError::Status { message, .. } => message.contains("may still be"),
@@ -63,7 +86,10 @@ pub(super) fn leader_killed(recorder: &mut Recorder) {
     recorder.record_count("rejected writes", failures.count() - indeterminate);
     let now = site.status()["revision"].as_u64().expect("a number");
     let applied = (now - revision) as usize;
-    assert!(applied >= acknowledged, "{acknowledged} writes acknowledged, {applied} applied");
+    assert!(
+        applied >= acknowledged,
+        "{acknowledged} writes acknowledged, {applied} applied"
+    );
     recorder.check_count(
         "writes duplicated or applied despite rejection",
         (applied - acknowledged).saturating_sub(indeterminate),
@@ -80,7 +106,10 @@ pub(super) fn leader_killed_during_membership_change(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
     let token = site.create_token(&[]);
     let mut new_member = site.start_agent("agent-4", &token, &[]);
-    let id = new_member.process.wait_ready()["id"].as_str().expect("an id").to_owned();
+    let id = new_member.process.wait_ready()["id"]
+        .as_str()
+        .expect("an id")
+        .to_owned();
     eventually("the new member is a learner", WAIT_TIMEOUT, || {
         (site.member(&id)["role"] == "learner").then_some(())
     });
@@ -111,7 +140,11 @@ pub(super) fn leader_killed_during_membership_change(recorder: &mut Recorder) {
         .filter_map(scrape_raft_status)
         .map(|raft| (raft.term, raft.is_leader))
         .collect();
-    assert_eq!(terms.iter().filter(|(_, leads)| *leads).count(), 1, "{terms:?}");
+    assert_eq!(
+        terms.iter().filter(|(_, leads)| *leads).count(),
+        1,
+        "{terms:?}"
+    );
 }
 
 /// Fault 6: two of three members crash. Covers the outage, but not `warren recover`.
@@ -122,22 +155,39 @@ pub(super) fn quorum_lost(recorder: &mut Recorder) {
     let mut held = HeldSessions::open(&site, "echo", echo, 30);
     let survivor = (site.leader_index() + 1) % 3;
     let opens = ConnectLoad::start(echo, 4, Duration::from_millis(40));
-    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
+    eventually("sessions are opened", WAIT_TIMEOUT, || {
+        (opens.count() > 50).then_some(())
+    });
     let victims: Vec<_> = (0..3).filter(|index| *index != survivor).collect();
     let crashed_at = Instant::now();
-    victims.iter().for_each(|index| site.agents[*index].process.kill());
+    victims
+        .iter()
+        .for_each(|index| site.agents[*index].process.kill());
     let lost = Instant::now();
     let wait_until_noticed =
         |index: &usize| Crash::wait_until_noticed(&site, &site.agents[*index].id, crashed_at);
     let crashes: Vec<_> = victims.iter().map(wait_until_noticed).collect();
-    recorder.record_duration("write rejected with a reason", wait_for_no_quorum_error(&site, "meanwhile"));
-    eventually("the outage has elapsed", outage + WAIT_TIMEOUT, || (lost.elapsed() >= outage).then_some(()));
+    recorder.record_duration(
+        "write rejected with a reason",
+        wait_for_no_quorum_error(&site, "meanwhile"),
+    );
+    eventually("the outage has elapsed", outage + WAIT_TIMEOUT, || {
+        (lost.elapsed() >= outage).then_some(())
+    });
     let results = opens.finish();
-    let after = results.iter().filter(|opened| opened.started >= lost).count();
-    assert!(after as u128 > outage.as_millis() / 20, "only {after} opens");
+    let after = results
+        .iter()
+        .filter(|opened| opened.started >= lost)
+        .count();
+    assert!(
+        after as u128 > outage.as_millis() / 20,
+        "only {after} opens"
+    );
     recorder.record_count("opens without quorum", after);
     check_failed_opens(recorder, &site, &results, &crashes);
-    victims.iter().for_each(|index| site.agents[*index].restart());
+    victims
+        .iter()
+        .for_each(|index| site.agents[*index].restart());
     let restarted_at = Instant::now();
     write_until_acknowledged(&site, "after");
     recorder.check_duration(
@@ -159,18 +209,35 @@ pub(super) fn leader_paused(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
     let metrics = metrics_addresses(&mut site);
     let old = site.leader_index();
-    let stale = site.status()["revision"].as_u64().expect("a number").to_string();
+    let stale = site.status()["revision"]
+        .as_u64()
+        .expect("a number")
+        .to_string();
     let frozen = Instant::now();
     site.agents[old].process.freeze();
     write_until_acknowledged(&site, "meanwhile");
-    recorder.check_duration("write during the fault", frozen.elapsed(), Duration::from_secs(2), WAIT_TIMEOUT);
+    recorder.check_duration(
+        "write during the fault",
+        frozen.elapsed(),
+        Duration::from_secs(2),
+        WAIT_TIMEOUT,
+    );
     site.agents[old].process.thaw();
     let thawed = Instant::now();
     // A write based on a stale revision must be rejected, whichever member receives it.
     let file = site.path("config.yaml");
     fs::write(&file, "resources: {}\n").expect("the site's directory can be written");
     let file = file.to_str().expect("a temporary path is text");
-    let set = ["config", "set", "--group", GROUP, "--file", file, "--expect-revision", &stale];
+    let set = [
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "--file",
+        file,
+        "--expect-revision",
+        &stale,
+    ];
     for _ in 0..3 {
         let output = site.run(&set);
         assert_eq!(output.code, 3, "a stale edit: {output:?}");
@@ -200,13 +267,23 @@ pub(super) fn member_restarts_at_same_address(recorder: &mut Recorder) {
     eventually("the member catches up", WAIT_TIMEOUT, || {
         scrape_raft_status(metrics).filter(|raft| raft.revision == 1)
     });
-    recorder.check_duration("restart and catch-up", start.elapsed(), Duration::from_secs(2), WAIT_TIMEOUT);
+    recorder.check_duration(
+        "restart and catch-up",
+        start.elapsed(),
+        Duration::from_secs(2),
+        WAIT_TIMEOUT,
+    );
     write_until_acknowledged(&site, "next");
     let next = Instant::now();
     eventually("the member replicates the write", WAIT_TIMEOUT, || {
         scrape_raft_status(metrics).filter(|raft| raft.revision == 2)
     });
-    recorder.check_duration("next write replicated", next.elapsed(), Duration::from_secs(1), WAIT_TIMEOUT);
+    recorder.check_duration(
+        "next write replicated",
+        next.elapsed(),
+        Duration::from_secs(1),
+        WAIT_TIMEOUT,
+    );
     site.wait_for_members(3);
 }
 
@@ -224,16 +301,25 @@ pub(super) fn leader_killed_during_snapshot_transfer(recorder: &mut Recorder) {
         let attempt = writer.write();
         assert_eq!(attempt.outcome, Ok(()), "edit {number}");
     }
-    let revision = scrape_raft_status(leader_metrics).expect("member serves metrics").revision;
+    let revision = scrape_raft_status(leader_metrics)
+        .expect("member serves metrics")
+        .revision;
     site.agents[lagging].restart();
     let start = Instant::now();
-    warren_testkit::wait::sleep_until(start + Duration::from_millis(100 + recorder.random_below(300)));
+    warren_testkit::wait::sleep_until(
+        start + Duration::from_millis(100 + recorder.random_below(300)),
+    );
     site.agents[leader].process.kill();
     let metrics_addr = site.agents[lagging].process.address("metrics");
     eventually("the member catches up", WAIT_TIMEOUT, || {
         scrape_raft_status(metrics_addr).filter(|raft| raft.revision >= revision)
     });
-    recorder.check_duration("restart and catch-up", start.elapsed(), Duration::from_secs(5), WAIT_TIMEOUT);
+    recorder.check_duration(
+        "restart and catch-up",
+        start.elapsed(),
+        Duration::from_secs(5),
+        WAIT_TIMEOUT,
+    );
     write_until_acknowledged(&site, "after");
     site.agents[leader].restart();
     site.wait_for_members(3);
@@ -245,10 +331,17 @@ pub(super) fn members_swap_addresses(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
     let leader = site.leader_index();
     let others: Vec<_> = (0..3).filter(|index| *index != leader).collect();
-    let ports: Vec<_> = others.iter().map(|index| site.agents[*index].data_dir().join("peer.port")).collect();
-    let saved_ports: Vec<_> =
-        ports.iter().map(|port| fs::read(port).expect("a port that was picked")).collect();
-    others.iter().for_each(|index| site.agents[*index].process.kill());
+    let ports: Vec<_> = others
+        .iter()
+        .map(|index| site.agents[*index].data_dir().join("peer.port"))
+        .collect();
+    let saved_ports: Vec<_> = ports
+        .iter()
+        .map(|port| fs::read(port).expect("a port that was picked"))
+        .collect();
+    others
+        .iter()
+        .for_each(|index| site.agents[*index].process.kill());
     fs::write(&ports[0], &saved_ports[1]).expect("agent data directory");
     fs::write(&ports[1], &saved_ports[0]).expect("agent data directory");
     let start = Instant::now();
@@ -270,6 +363,10 @@ pub(super) fn members_swap_addresses(recorder: &mut Recorder) {
         WAIT_TIMEOUT,
     );
     site.wait_for_members(3);
-    let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
+    let logs = site
+        .agents
+        .iter()
+        .map(|agent| agent.process.log())
+        .collect::<String>();
     recorder.check_count("panics", logs.matches("panicked").count(), 0);
 }

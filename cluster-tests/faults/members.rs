@@ -27,12 +27,18 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
     let echo = site.create_resource("echo", target::echo());
     let greeter = site.create_resource("greeter", target::greeter("hello"));
     let mut held = HeldSessions::open(&site, "echo", echo, HELD_SESSIONS);
-    let victim = (0..3).max_by_key(|index| held.count_on(&site.agents[*index].id)).expect("three members");
-    let others: Vec<_> =
-        (0..3).filter(|index| *index != victim).map(|index| site.agents[index].id.clone()).collect();
+    let victim = (0..3)
+        .max_by_key(|index| held.count_on(&site.agents[*index].id))
+        .expect("three members");
+    let others: Vec<_> = (0..3)
+        .filter(|index| *index != victim)
+        .map(|index| site.agents[index].id.clone())
+        .collect();
     let id = site.agents[victim].id.clone();
     let opens = ConnectLoad::start(echo, 4, OPEN_INTERVAL);
-    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
+    eventually("sessions are opened", WAIT_TIMEOUT, || {
+        (opens.count() > 50).then_some(())
+    });
     let kill_started = Instant::now();
     site.agents[victim].process.kill();
     let killed_at = Instant::now();
@@ -40,10 +46,15 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
     // agent. This caller sends nothing, so the gateway can retry it if it has not noticed the crash yet.
     let next = caller::read_text(greeter).map(|_| killed_at.elapsed());
     let crash = Crash::wait_until_noticed(&site, &id, kill_started);
-    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 450).then_some(()));
+    eventually("sessions are opened", WAIT_TIMEOUT, || {
+        (opens.count() > 450).then_some(())
+    });
     let results = opens.finish();
     let after = |opened: &&ConnectAttempt| opened.started >= killed_at;
-    let answered = results.iter().filter(|opened| opened.outcome.is_ok()).filter(after);
+    let answered = results
+        .iter()
+        .filter(|opened| opened.outcome.is_ok())
+        .filter(after);
     recorder.check_duration(
         "next open",
         next.expect("session on a surviving agent"),
@@ -52,21 +63,35 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
     );
     recorder.record_duration(
         "slowest of the next 400 opens",
-        answered.map(|opened| opened.elapsed).max().unwrap_or_default(),
+        answered
+            .map(|opened| opened.elapsed)
+            .max()
+            .unwrap_or_default(),
     );
     check_failed_opens(recorder, &site, &results, &[crash]);
-    recorder.check_count("sessions lost on other agents", held.count_lost_except(&id), 0);
+    recorder.check_count(
+        "sessions lost on other agents",
+        held.count_lost_except(&id),
+        0,
+    );
     // Replace the crashed agent's sessions and check how evenly the survivors are loaded.
     let more = HeldSessions::open(&site, "echo", echo, held.count_on(&id));
-    let loads =
-        others.iter().map(|other| (held.count_on(other) + more.count_on(other)) as f64).collect::<Vec<_>>();
+    let loads = others
+        .iter()
+        .map(|other| (held.count_on(other) + more.count_on(other)) as f64)
+        .collect::<Vec<_>>();
     let imbalance = (loads[0] - loads[1]).abs() * 100.0 / (loads[0] + loads[1]);
     recorder.check_percent("load imbalance among other agents", imbalance, 15.0, 100.0);
     // The crashed agent's sessions wait until it restarts, because a crash looks the same as a broken tunnel.
     let start = Instant::now();
     site.agents[victim].restart();
     let cut = held.wait_for_reset(&id, WAIT_TIMEOUT) - start;
-    recorder.check_duration("sessions reset after restart", cut, Duration::from_secs(2), WAIT_TIMEOUT);
+    recorder.check_duration(
+        "sessions reset after restart",
+        cut,
+        Duration::from_secs(2),
+        WAIT_TIMEOUT,
+    );
 }
 
 /// Fault 41: members restart one after another, faster than the group stabilizes.
@@ -80,7 +105,11 @@ pub(super) fn rapid_rolling_restart(recorder: &mut Recorder) {
         let crashed_at = Instant::now();
         agent.restart();
         agent.process.wait_ready();
-        crashes.push(Crash { agent: agent.id.clone(), crashed_at, noticed_at: Instant::now() });
+        crashes.push(Crash {
+            agent: agent.id.clone(),
+            crashed_at,
+            noticed_at: Instant::now(),
+        });
     }
     let all = Instant::now();
     write_until_acknowledged(&site, "after");
@@ -101,14 +130,23 @@ pub(super) fn agent_is_slow(recorder: &mut Recorder) {
     let slow_id = site.agents[0].id.clone();
     relay.set_delay(Duration::from_millis(50));
     let opens = ConnectLoad::start(echo, 4, Duration::from_millis(10));
-    eventually("latency estimates warm up", WAIT_TIMEOUT, || (opens.count() > 100).then_some(()));
+    eventually("latency estimates warm up", WAIT_TIMEOUT, || {
+        (opens.count() > 100).then_some(())
+    });
     let before = site.sessions_per_member("echo");
-    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 700).then_some(()));
+    eventually("sessions are opened", WAIT_TIMEOUT, || {
+        (opens.count() > 700).then_some(())
+    });
     let after = site.sessions_per_member("echo");
     recorder.check_count("failed opens", count_failures(&opens.finish()), 0);
     let count = |id: &String| (after.get(id).unwrap_or(&0) - before.get(id).unwrap_or(&0)) as f64;
     let all: f64 = after.keys().map(count).sum();
-    recorder.check_percent("slow agent's share", count(&slow_id) * 100.0 / all, 5.0, 15.0);
+    recorder.check_percent(
+        "slow agent's share",
+        count(&slow_id) * 100.0 / all,
+        5.0,
+        15.0,
+    );
 }
 
 /// Fault 42: the group grows to five members, then shrinks to three and loses its leader.
@@ -156,9 +194,15 @@ pub(super) fn group_grows_and_shrinks(recorder: &mut Recorder) {
             agent.process.log().contains("revoked").then_some(())
         });
     }
-    assert_holds("revoked members do not rejoin", Duration::from_secs(1), || {
-        site.status()["members"].as_array().is_some_and(|members| members.len() == 3)
-    });
+    assert_holds(
+        "revoked members do not rejoin",
+        Duration::from_secs(1),
+        || {
+            site.status()["members"]
+                .as_array()
+                .is_some_and(|members| members.len() == 3)
+        },
+    );
 }
 
 /// Fault 31: one agent cannot reach a target.
@@ -172,33 +216,53 @@ pub(super) fn target_unreachable_from_one_agent(recorder: &mut Recorder) {
         let file = file.to_str().expect("a temporary path is text");
         let hosts = [lan.add_host(), lan.add_host(), lan.add_host()];
         for (number, host) in (1..).zip(&hosts) {
-            site.add_agent_in(&host.launch_env(), &format!("agent-{number}"), &["--config", file]);
+            site.add_agent_in(
+                &host.launch_env(),
+                &format!("agent-{number}"),
+                &["--config", file],
+            );
         }
         site.wait_for_members(3);
         let target_addr = target::echo();
         let echo = site.create_resource("echo", target_addr);
         let affected_id = site.agents[0].id.clone();
         let opens = ConnectLoad::start(echo, 2, OPEN_INTERVAL);
-        eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
+        eventually("sessions are opened", WAIT_TIMEOUT, || {
+            (opens.count() > 50).then_some(())
+        });
         hosts[0].refuse_connections_to(target_addr);
         let cut = Instant::now();
         let before = opens.count();
-        eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > before + 300).then_some(()));
+        eventually("sessions are opened", WAIT_TIMEOUT, || {
+            (opens.count() > before + 300).then_some(())
+        });
         // Ignore sessions that started before the fault, which are expected to be reset.
-        let results: Vec<_> = opens.finish().into_iter().filter(|opened| opened.started > cut).collect();
+        let results: Vec<_> = opens
+            .finish()
+            .into_iter()
+            .filter(|opened| opened.started > cut)
+            .collect();
         recorder.check_count("failed opens", count_failures(&results), 0);
-        let failed_attempts =
-            site.sessions("echo").iter().filter(|session| target_refused_via(session, &affected_id)).count();
+        let failed_attempts = site
+            .sessions("echo")
+            .iter()
+            .filter(|session| target_refused_via(session, &affected_id))
+            .count();
         recorder.check_count("failed attempts on the agent", failed_attempts, 5);
         hosts[0].heal();
-        let (_, took) = eventually("the agent is eligible again", Duration::from_secs(60), || {
-            caller::open_echo(echo).expect("session on another agent");
-            let newest = site.sessions("echo").into_iter().next()?;
-            let candidates = newest["attempts"][0]["candidates"].as_array()?.clone();
-            let affected =
-                candidates.into_iter().find(|candidate| candidate["agent_id"] == affected_id.as_str())?;
-            affected["exclusion_reason"].is_null().then_some(())
-        });
+        let (_, took) = eventually(
+            "the agent is eligible again",
+            Duration::from_secs(60),
+            || {
+                caller::open_echo(echo).expect("session on another agent");
+                let newest = site.sessions("echo").into_iter().next()?;
+                let candidates = newest["attempts"][0]["candidates"].as_array()?.clone();
+                let affected = candidates
+                    .into_iter()
+                    .find(|candidate| candidate["agent_id"] == affected_id.as_str())?;
+                affected["exclusion_reason"].is_null().then_some(())
+            },
+        );
         recorder.check_duration(
             "eligible again after healing",
             took,
@@ -211,11 +275,16 @@ pub(super) fn target_unreachable_from_one_agent(recorder: &mut Recorder) {
 /// Whether the target refused a session through this member.
 fn target_refused_via(session: &Value, member: &str) -> bool {
     let attempts = session["attempts"].as_array().into_iter().flatten();
-    attempts.into_iter().any(|attempt| attempt["agent_id"] == member && attempt["result"] == "refused")
+    attempts
+        .into_iter()
+        .any(|attempt| attempt["agent_id"] == member && attempt["result"] == "refused")
 }
 
 pub(super) fn count_failures(opens: &[ConnectAttempt]) -> usize {
-    opens.iter().filter(|opened| opened.outcome.is_err()).count()
+    opens
+        .iter()
+        .filter(|opened| opened.outcome.is_err())
+        .count()
 }
 
 /// An agent's crash.
@@ -231,7 +300,11 @@ impl Crash {
         eventually("the gateway notices the crash", WAIT_TIMEOUT, || {
             (site.member(agent)["tunnels"] == 0).then_some(())
         });
-        Self { agent: agent.to_owned(), crashed_at, noticed_at: Instant::now() }
+        Self {
+            agent: agent.to_owned(),
+            crashed_at,
+            noticed_at: Instant::now(),
+        }
     }
 }
 
@@ -246,15 +319,27 @@ pub(super) fn check_failed_opens(
     let records = site.sessions("echo");
     // The kernel reuses source ports, so an address can have several records.
     let members = |opened: &ConnectAttempt| -> Vec<&str> {
-        let from = opened.local_addr.map(|from| from.to_string()).unwrap_or_default();
-        let own = records.iter().filter(|record| record["caller_address"] == from.as_str());
-        own.filter_map(|record| record["agent_id"].as_str()).collect()
+        let from = opened
+            .local_addr
+            .map(|from| from.to_string())
+            .unwrap_or_default();
+        let own = records
+            .iter()
+            .filter(|record| record["caller_address"] == from.as_str());
+        own.filter_map(|record| record["agent_id"].as_str())
+            .collect()
     };
     let failures = opens.iter().filter(|opened| opened.outcome.is_err());
-    let (interrupted, others): (Vec<_>, Vec<_>) = failures
-        .partition(|opened| members(opened).iter().any(|id| was_interrupted_by_crash(opened, id, crashes)));
+    let (interrupted, others): (Vec<_>, Vec<_>) = failures.partition(|opened| {
+        members(opened)
+            .iter()
+            .any(|id| was_interrupted_by_crash(opened, id, crashes))
+    });
     recorder.record_count("opens interrupted by the crash", interrupted.len());
-    let others: Vec<_> = others.into_iter().map(|opened| (opened, members(opened))).collect();
+    let others: Vec<_> = others
+        .into_iter()
+        .map(|opened| (opened, members(opened)))
+        .collect();
     recorder.check_empty("other failed opens", &others);
 }
 
@@ -268,7 +353,11 @@ fn was_interrupted_by_crash(opened: &ConnectAttempt, member: &str, crashes: &[Cr
 }
 
 pub(super) fn max_open_latency(opens: &[ConnectAttempt]) -> Duration {
-    opens.iter().map(|opened| opened.elapsed).max().unwrap_or_default()
+    opens
+        .iter()
+        .map(|opened| opened.elapsed)
+        .max()
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -279,7 +368,11 @@ mod tests {
     fn only_in_flight_opens_are_attributed_to_crash() {
         let crashed_at = Instant::now() + Duration::from_secs(60);
         let detection = Duration::from_millis(200);
-        let crashes = [Crash { agent: "a".to_owned(), crashed_at, noticed_at: crashed_at + detection }];
+        let crashes = [Crash {
+            agent: "a".to_owned(),
+            crashed_at,
+            noticed_at: crashed_at + detection,
+        }];
         let open = |started: Instant, took| ConnectAttempt {
             started,
             elapsed: Duration::from_millis(took),
@@ -294,7 +387,10 @@ mod tests {
             "routed to the dead agent"
         );
         assert!(!was_interrupted_by_crash(&open(before, 60), "b", &crashes));
-        assert!(!was_interrupted_by_crash(&open(before, 40), "a", &crashes), "failed before the crash");
+        assert!(
+            !was_interrupted_by_crash(&open(before, 40), "a", &crashes),
+            "failed before the crash"
+        );
         assert!(
             !was_interrupted_by_crash(&open(crashed_at + detection, 10), "a", &crashes),
             "opened after detection"

@@ -8,8 +8,8 @@ use super::{
     Recorder,
     sites::site_on_separate_hosts,
     support::{
-        HeldSessions, LeadersByTerm, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, metrics_addresses, resource_names,
-        scrape_raft_status, wait_for_no_quorum_error, write_until_acknowledged,
+        HeldSessions, LeadersByTerm, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, metrics_addresses,
+        resource_names, scrape_raft_status, wait_for_no_quorum_error, write_until_acknowledged,
     },
 };
 
@@ -35,11 +35,15 @@ pub(super) fn leader_cannot_send(recorder: &mut Recorder) {
         }
         let mut stepped_down = None;
         eventually("a new leader replaces the old one", WAIT_TIMEOUT, || {
-            let all: Vec<_> = metrics.iter().map(|address| scrape_raft_status(*address)).collect();
+            let all: Vec<_> = metrics
+                .iter()
+                .map(|address| scrape_raft_status(*address))
+                .collect();
             for (member, raft) in all.iter().enumerate() {
                 raft.iter().for_each(|raft| terms.observe(member, *raft));
             }
-            let is_leader = |member: usize| all[member].is_some_and(|raft| raft.is_leader && raft.has_quorum);
+            let is_leader =
+                |member: usize| all[member].is_some_and(|raft| raft.is_leader && raft.has_quorum);
             if !is_leader(old) {
                 stepped_down.get_or_insert(partitioned_at.elapsed());
             }
@@ -66,7 +70,9 @@ pub(super) fn leader_cannot_send(recorder: &mut Recorder) {
             .sum();
         recorder.record_count("elections", (elections - elections_before) as usize);
         for (member, address) in metrics.iter().enumerate() {
-            scrape_raft_status(*address).iter().for_each(|raft| terms.observe(member, *raft));
+            scrape_raft_status(*address)
+                .iter()
+                .for_each(|raft| terms.observe(member, *raft));
         }
         hosts.iter().for_each(netns::Host::heal);
         let healed = Instant::now();
@@ -95,25 +101,40 @@ pub(super) fn follower_isolated(recorder: &mut Recorder) {
         let isolated = hosts[follower].run_on_host(|| scrape_raft_status(metrics[follower]));
         let elections = isolated.expect("member serves metrics").elections_started;
         let elapsed = write_until_acknowledged(&site, "meanwhile");
-        recorder.check_duration("write during the fault", elapsed, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+        recorder.check_duration(
+            "write during the fault",
+            elapsed,
+            WRITE_RECOVERY_LIMIT,
+            WAIT_TIMEOUT,
+        );
         assert_holds(
             "the follower stays isolated",
             PARTITION_DURATION.saturating_sub(partitioned_at.elapsed()),
             || true,
         );
-        let expected = scrape_raft_status(metrics[leader]).expect("member serves metrics").revision;
+        let expected = scrape_raft_status(metrics[leader])
+            .expect("member serves metrics")
+            .revision;
         hosts[follower].heal();
         let (after, elapsed) = eventually("the member catches up", WAIT_TIMEOUT, || {
             scrape_raft_status(metrics[follower]).filter(|raft| raft.revision == expected)
         });
-        recorder.check_duration("catch-up after healing", elapsed, RECOVERY_LIMIT, WAIT_TIMEOUT);
+        recorder.check_duration(
+            "catch-up after healing",
+            elapsed,
+            RECOVERY_LIMIT,
+            WAIT_TIMEOUT,
+        );
         site.wait_for_members(3);
         recorder.check_count(
             "elections started by the follower",
             (after.elections_started - elections) as usize,
             0,
         );
-        recorder.record_count("additional terms", after.term.saturating_sub(before.term) as usize);
+        recorder.record_count(
+            "additional terms",
+            after.term.saturating_sub(before.term) as usize,
+        );
     });
 }
 
@@ -124,24 +145,40 @@ pub(super) fn all_members_isolated(recorder: &mut Recorder) {
         let echo = site.create_resource("echo", target::echo());
         let mut held = HeldSessions::open(&site, "echo", echo, 30);
         for (index, host) in hosts.iter().enumerate() {
-            hosts[index + 1..].iter().for_each(|other| host.partition_from(other));
+            hosts[index + 1..]
+                .iter()
+                .for_each(|other| host.partition_from(other));
         }
         let partitioned_at = Instant::now();
-        recorder.record_duration("write rejected with a reason", wait_for_no_quorum_error(&site, "alone"));
+        recorder.record_duration(
+            "write rejected with a reason",
+            wait_for_no_quorum_error(&site, "alone"),
+        );
         for _ in 0..6 {
             caller::open_echo(echo).expect("session without quorum");
         }
-        let remaining =
-            PARTITION_DURATION.saturating_sub(partitioned_at.elapsed()).max(Duration::from_secs(1));
-        assert_holds("callers are served", remaining, || caller::open_echo(echo).is_ok());
+        let remaining = PARTITION_DURATION
+            .saturating_sub(partitioned_at.elapsed())
+            .max(Duration::from_secs(1));
+        assert_holds("callers are served", remaining, || {
+            caller::open_echo(echo).is_ok()
+        });
         hosts.iter().for_each(netns::Host::heal);
         let healed = Instant::now();
         write_until_acknowledged(&site, "after");
-        recorder.check_duration("write after healing", healed.elapsed(), RECOVERY_LIMIT, WAIT_TIMEOUT);
+        recorder.check_duration(
+            "write after healing",
+            healed.elapsed(),
+            RECOVERY_LIMIT,
+            WAIT_TIMEOUT,
+        );
         recorder.check_count("sessions lost", held.count_lost(), 0);
         site.wait_for_members(3);
         // The rejected write may have been appended to a log already, so it may be applied, but at most once.
         let names = resource_names(&site);
-        assert!(names.iter().filter(|name| *name == "alone").count() <= 1, "{names:?}");
+        assert!(
+            names.iter().filter(|name| *name == "alone").count() <= 1,
+            "{names:?}"
+        );
     });
 }

@@ -12,7 +12,11 @@ pub(super) fn site_on_separate_hosts(count: usize) -> (Site, Vec<Host>) {
     let mut site = Site::builder().start();
     let hosts: Vec<_> = (0..count).map(|_| lan.add_host()).collect();
     for (number, host) in (1..).zip(&hosts) {
-        site.add_agent_in(&host.launch_env(), &format!("agent-{number}"), &["--no-peer-relay"]);
+        site.add_agent_in(
+            &host.launch_env(),
+            &format!("agent-{number}"),
+            &["--no-peer-relay"],
+        );
     }
     site.wait_for_members(count);
     (site, hosts)
@@ -27,7 +31,9 @@ pub(super) fn site_with_one_agent_behind_relay() -> (Site, Relay) {
 }
 
 /// Starts three agents. The first bootstraps the group and runs in the environment that `setup` returns.
-pub(super) fn site_with_custom_first_agent<T>(setup: impl FnOnce(&Site) -> (T, LaunchEnv)) -> (Site, T) {
+pub(super) fn site_with_custom_first_agent<T>(
+    setup: impl FnOnce(&Site) -> (T, LaunchEnv),
+) -> (Site, T) {
     let mut site = Site::builder().start();
     let (fixture, place) = setup(&site);
     site.add_agent_in(&place, "agent-1", &[]);

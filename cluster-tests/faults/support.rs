@@ -17,7 +17,15 @@ pub(super) const WRITE_RECOVERY_LIMIT: Duration = Duration::from_secs(1);
 /// startup.
 pub(super) fn write_until_acknowledged(site: &Site, name: &str) -> Duration {
     // No caller uses this target.
-    let create = ["resources", "create", name, "--group", GROUP, "--target", "127.0.0.1:9"];
+    let create = [
+        "resources",
+        "create",
+        name,
+        "--group",
+        GROUP,
+        "--target",
+        "127.0.0.1:9",
+    ];
     let (_, elapsed) = eventually(&format!("{name} is written"), WAIT_TIMEOUT, || {
         site.run(&create).resource_exists().then_some(())
     });
@@ -30,7 +38,15 @@ pub(super) fn wait_for_no_quorum_error(site: &Site, name: &str) -> Duration {
     let (refused, elapsed) = eventually("writes are rejected", WAIT_TIMEOUT, || {
         attempts += 1;
         let name = format!("{name}-{attempts}");
-        let output = site.run(&["resources", "create", &name, "--group", GROUP, "--target", "127.0.0.1:9"]);
+        let output = site.run(&[
+            "resources",
+            "create",
+            &name,
+            "--group",
+            GROUP,
+            "--target",
+            "127.0.0.1:9",
+        ]);
         // Early attempts may be committed, and are not confirmed.
         (output.code == 3).then_some(output)
     });
@@ -41,7 +57,11 @@ pub(super) fn wait_for_no_quorum_error(site: &Site, name: &str) -> Duration {
 /// Returns the names of the group's resources.
 pub(super) fn resource_names(site: &Site) -> Vec<String> {
     let listed = site.run_json(&["resources", "list", "--group", GROUP]);
-    let names = listed.as_array().into_iter().flatten().filter_map(|item| item["name"].as_str());
+    let names = listed
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|item| item["name"].as_str());
     names.map(str::to_owned).collect()
 }
 
@@ -62,7 +82,10 @@ pub(super) struct RaftStatus {
 
 /// The metrics addresses of the agents.
 pub(super) fn metrics_addresses(site: &mut Site) -> Vec<SocketAddr> {
-    site.agents.iter_mut().map(|agent| agent.process.address("metrics")).collect()
+    site.agents
+        .iter_mut()
+        .map(|agent| agent.process.address("metrics"))
+        .collect()
 }
 
 /// Reads a member's Raft state from its metrics endpoint. Returns `None` if it does not respond.
@@ -91,24 +114,40 @@ pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
 impl Timestamp {
     pub(super) fn now() -> Self {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is after the epoch");
+        let since = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("system time is after the epoch");
         let seconds = since.as_secs() % DAY.as_secs();
-        Self { instant: Instant::now(), since_midnight: Duration::new(seconds, since.subsec_nanos()) }
+        Self {
+            instant: Instant::now(),
+            since_midnight: Duration::new(seconds, since.subsec_nanos()),
+        }
     }
 
     /// Returns the time from this timestamp to the first later log line that contains `pattern`, or zero.
     pub(super) fn time_to_first_match(&self, log: &str, pattern: &str) -> Duration {
-        self.times_to_matches(log, pattern).min().unwrap_or_default()
+        self.times_to_matches(log, pattern)
+            .min()
+            .unwrap_or_default()
     }
 
     /// Returns the time from this timestamp to the last log line that contains `pattern`, or zero.
     pub(super) fn time_to_last_match(&self, log: &str, pattern: &str) -> Duration {
-        self.times_to_matches(log, pattern).max().unwrap_or_default()
+        self.times_to_matches(log, pattern)
+            .max()
+            .unwrap_or_default()
     }
 
-    fn times_to_matches<'a>(&self, log: &'a str, pattern: &'a str) -> impl Iterator<Item = Duration> {
+    fn times_to_matches<'a>(
+        &self,
+        log: &'a str,
+        pattern: &'a str,
+    ) -> impl Iterator<Item = Duration> {
         let since_midnight = self.since_midnight;
-        let times = log.lines().filter(move |line| line.contains(pattern)).filter_map(parse_log_time);
+        let times = log
+            .lines()
+            .filter(move |line| line.contains(pattern))
+            .filter_map(parse_log_time);
         // Lines from before this moment would appear nearly a day later.
         times
             .map(move |time| (time + DAY - since_midnight).as_secs_f64() % DAY.as_secs_f64())
@@ -124,7 +163,9 @@ pub(super) fn parse_log_time(line: &str) -> Option<Duration> {
     let hours = parts.next()??;
     let minutes = parts.next()??;
     let seconds = parts.next()??;
-    Some(Duration::from_secs_f64(hours * 3_600.0 + minutes * 60.0 + seconds))
+    Some(Duration::from_secs_f64(
+        hours * 3_600.0 + minutes * 60.0 + seconds,
+    ))
 }
 
 /// Tracks the leader of each term, and asserts that no term has two.
@@ -150,12 +191,21 @@ pub(super) struct HeldSessions {
 
 impl HeldSessions {
     pub(super) fn open(site: &Site, resource: &str, address: SocketAddr, count: usize) -> Self {
-        let open = |_| caller::open_echo(address).expect("a session through a healthy group").0;
+        let open = |_| {
+            caller::open_echo(address)
+                .expect("a session through a healthy group")
+                .0
+        };
         let sessions: Vec<_> = (0..count).map(open).collect();
         let records = site.sessions(resource);
         let member = |session: &TcpStream| {
-            let from = session.local_addr().expect("a connected socket").to_string();
-            let record = records.iter().find(|record| record["caller_address"] == from.as_str());
+            let from = session
+                .local_addr()
+                .expect("a connected socket")
+                .to_string();
+            let record = records
+                .iter()
+                .find(|record| record["caller_address"] == from.as_str());
             record
                 .and_then(|record| record["agent_id"].as_str())
                 .expect("each session is recorded")
@@ -173,13 +223,19 @@ impl HeldSessions {
     /// Waits until all of `member`'s sessions are closed and removes them. Returns the time that the last one
     /// closed.
     pub(super) fn wait_for_reset(&mut self, member: &str, timeout: Duration) -> Instant {
-        let (affected, remaining): (Vec<_>, Vec<_>) =
-            self.sessions.drain(..).zip(self.members.drain(..)).partition(|(_, item)| item == member);
+        let (affected, remaining): (Vec<_>, Vec<_>) = self
+            .sessions
+            .drain(..)
+            .zip(self.members.drain(..))
+            .partition(|(_, item)| item == member);
         (self.sessions, self.members) = remaining.into_iter().unzip();
         let until = Instant::now() + timeout;
         for (mut session, _) in affected {
-            caller::wait_for_close(&mut session, until.saturating_duration_since(Instant::now()))
-                .unwrap_or_else(|error| panic!("a session through {member} is not cut: {error}"));
+            caller::wait_for_close(
+                &mut session,
+                until.saturating_duration_since(Instant::now()),
+            )
+            .unwrap_or_else(|error| panic!("a session through {member} is not cut: {error}"));
         }
         Instant::now()
     }
@@ -191,8 +247,14 @@ impl HeldSessions {
 
     /// Counts the sessions that fail an echo round trip, ignoring those on `member`.
     pub(super) fn count_lost_except(&mut self, member: &str) -> usize {
-        let probed = self.sessions.iter_mut().zip(&self.members).filter(|(_, item)| *item != member);
-        probed.filter_map(|(session, _)| caller::round_trip(session, b"still there?").err()).count()
+        let probed = self
+            .sessions
+            .iter_mut()
+            .zip(&self.members)
+            .filter(|(_, item)| *item != member);
+        probed
+            .filter_map(|(session, _)| caller::round_trip(session, b"still there?").err())
+            .count()
     }
 }
 
@@ -203,15 +265,23 @@ mod tests {
     #[test]
     fn log_line_offsets_are_relative_to_timestamp() {
         let since_midnight = Duration::from_secs(13 * 3_600 + 8 * 60 + 57);
-        let moment = Timestamp { instant: Instant::now(), since_midnight };
+        let moment = Timestamp {
+            instant: Instant::now(),
+            since_midnight,
+        };
         let log = "2026-11-25T13:08:56.900000Z  INFO a: leads\n2026-11-25T13:08:57.250000Z  INFO a: leads\n\
                    2026-11-25T13:08:58.500000Z  INFO b: leads\nno time\n";
         assert_eq!(moment.time_to_first_match(log, "leads").as_millis(), 250);
         assert_eq!(moment.time_to_last_match(log, "leads").as_millis(), 1_500);
         assert_eq!(moment.time_to_first_match(log, "follows"), Duration::ZERO);
-        let midnight = Timestamp { since_midnight: DAY - Duration::from_millis(100), ..moment };
+        let midnight = Timestamp {
+            since_midnight: DAY - Duration::from_millis(100),
+            ..moment
+        };
         assert_eq!(
-            midnight.time_to_first_match("2026-11-26T00:00:00.100000Z leads", "leads").as_millis(),
+            midnight
+                .time_to_first_match("2026-11-26T00:00:00.100000Z leads", "leads")
+                .as_millis(),
             200
         );
     }

@@ -43,16 +43,23 @@ impl FaultResults {
     }
 
     pub fn to_json(&self) -> String {
-        let rows = self.0.iter().map(|(number, case_results)| (number.to_string(), case_results.to_json()));
+        let rows = self
+            .0
+            .iter()
+            .map(|(number, case_results)| (number.to_string(), case_results.to_json()));
         // A JSON object would sort its keys as text, not as numbers.
-        let lines: Vec<_> = rows.map(|(number, row)| format!("\"{number}\": {row}")).collect();
+        let lines: Vec<_> = rows
+            .map(|(number, row)| format!("\"{number}\": {row}"))
+            .collect();
         format!("{{\n{}\n}}\n", lines.join(",\n"))
     }
 
     /// Replaces a fault's results with a summary of `runs`. Does nothing if all runs were skipped.
     pub fn record_runs(&mut self, number: u8, date: &str, build: &str, runs: &[FaultRun]) {
-        let completed: Vec<_> =
-            runs.iter().filter(|run| !matches!(run.outcome, RunOutcome::Skipped(_))).collect();
+        let completed: Vec<_> = runs
+            .iter()
+            .filter(|run| !matches!(run.outcome, RunOutcome::Skipped(_)))
+            .collect();
         if completed.is_empty() {
             return;
         }
@@ -74,40 +81,66 @@ impl FaultResults {
             }
         };
         let summaries = all.into_iter().map(worst).collect();
-        let failed =
-            completed.iter().filter(|run| matches!(run.outcome, RunOutcome::Failed(_))).count() as u64;
+        let failed = completed
+            .iter()
+            .filter(|run| matches!(run.outcome, RunOutcome::Failed(_)))
+            .count() as u64;
         let date = date.to_owned();
         let build = build.to_owned();
-        self.0.insert(number, CaseResults { date, build, runs: completed.len() as u64, failed, summaries });
+        self.0.insert(
+            number,
+            CaseResults {
+                date,
+                build,
+                runs: completed.len() as u64,
+                failed,
+                summaries,
+            },
+        );
     }
 
     /// Formats a fault's results, one line per measurement.
     pub fn summary_lines(&self, number: u8) -> Vec<String> {
-        let Some(case_results) = self.0.get(&number) else { return Vec::new() };
+        let Some(case_results) = self.0.get(&number) else {
+            return Vec::new();
+        };
         let line = |worst: &MeasurementSummary| {
-            let promised = worst
-                .limit
-                .map_or(String::new(), |most| format!(", promised {}", worst.unit.format_value(most)));
-            let missed = if worst.exceeds_limit() { "  MISSED" } else { "" };
+            let promised = worst.limit.map_or(String::new(), |most| {
+                format!(", promised {}", worst.unit.format_value(most))
+            });
+            let missed = if worst.exceeds_limit() {
+                "  MISSED"
+            } else {
+                ""
+            };
             let median = worst.unit.format_value(worst.median);
             let most = worst.unit.format_value(worst.worst);
-            format!("{}: worst {most}, median {median}{promised}{missed}", worst.name)
+            format!(
+                "{}: worst {most}, median {median}{promised}{missed}",
+                worst.name
+            )
         };
         case_results.summaries.iter().map(line).collect()
     }
 
     /// Returns whether any of the fault's measurements exceeded its documented limit.
     pub fn exceeds_limit(&self, number: u8) -> bool {
-        self.0
-            .get(&number)
-            .is_some_and(|case_results| case_results.summaries.iter().any(MeasurementSummary::exceeds_limit))
+        self.0.get(&number).is_some_and(|case_results| {
+            case_results
+                .summaries
+                .iter()
+                .any(MeasurementSummary::exceeds_limit)
+        })
     }
 }
 
 impl CaseResults {
     fn from_json(json: &Json) -> Option<Self> {
-        let summaries =
-            json["figures"].as_array()?.iter().map(MeasurementSummary::from_json).collect::<Option<_>>()?;
+        let summaries = json["figures"]
+            .as_array()?
+            .iter()
+            .map(MeasurementSummary::from_json)
+            .collect::<Option<_>>()?;
         let text = |name: &str| Some(json[name].as_str()?.to_owned());
         Some(Self {
             date: text("date")?,
@@ -119,7 +152,11 @@ impl CaseResults {
     }
 
     fn to_json(&self) -> Json {
-        let results: Vec<_> = self.summaries.iter().map(MeasurementSummary::to_json).collect();
+        let results: Vec<_> = self
+            .summaries
+            .iter()
+            .map(MeasurementSummary::to_json)
+            .collect();
         json!({
             "date": self.date,
             "build": self.build,
@@ -176,7 +213,9 @@ impl Unit {
     }
 
     fn parse(word: &str) -> Option<Self> {
-        [Self::Millis, Self::Count, Self::Percent].into_iter().find(|unit| unit.as_str() == word)
+        [Self::Millis, Self::Count, Self::Percent]
+            .into_iter()
+            .find(|unit| unit.as_str() == word)
     }
 }
 
@@ -205,23 +244,58 @@ pub fn render_table(results: &FaultResults) -> String {
 }
 
 fn results_cell(row: &FaultCase, results: &FaultResults) -> String {
-    let Coverage::Measured(..) = row.coverage else { return String::new() };
-    let Some(case_results) = results.0.get(&row.number) else { return "not measured yet".to_owned() };
+    let Coverage::Measured(..) = row.coverage else {
+        return String::new();
+    };
+    let Some(case_results) = results.0.get(&row.number) else {
+        return "not measured yet".to_owned();
+    };
     let value = |worst: &MeasurementSummary| {
-        let missed = if worst.exceeds_limit() { ", **missed**" } else { "" };
-        format!("{}: {}{missed}", worst.name, worst.unit.format_value(worst.worst))
+        let missed = if worst.exceeds_limit() {
+            ", **missed**"
+        } else {
+            ""
+        };
+        format!(
+            "{}: {}{missed}",
+            worst.name,
+            worst.unit.format_value(worst.worst)
+        )
     };
     let values: Vec<_> = case_results.summaries.iter().map(value).collect();
-    let CaseResults { date, build, runs, failed, .. } = case_results;
-    let failed = if *failed > 0 { format!(", **{failed} failed**") } else { String::new() };
-    format!("{} (n = {runs}{failed}, {date}, {build})", values.join("; ")).trim_start().to_owned()
+    let CaseResults {
+        date,
+        build,
+        runs,
+        failed,
+        ..
+    } = case_results;
+    let failed = if *failed > 0 {
+        format!(", **{failed} failed**")
+    } else {
+        String::new()
+    };
+    format!(
+        "{} (n = {runs}{failed}, {date}, {build})",
+        values.join("; ")
+    )
+    .trim_start()
+    .to_owned()
 }
 
 fn tests_cell(row: &FaultCase) -> String {
     match &row.coverage {
         Coverage::Measured(trial, other_tests) => {
-            let how = if trial.in_suite { "`faults`, `e2e faults`" } else { "`e2e faults`" };
-            if other_tests.is_empty() { how.to_owned() } else { format!("{how}; {other_tests}") }
+            let how = if trial.in_suite {
+                "`faults`, `e2e faults`"
+            } else {
+                "`e2e faults`"
+            };
+            if other_tests.is_empty() {
+                how.to_owned()
+            } else {
+                format!("{how}; {other_tests}")
+            }
         }
         Coverage::ExistingTests(tests) => (*tests).to_owned(),
     }
@@ -240,7 +314,8 @@ mod tests {
     fn faults_page_matches_the_catalog() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
         let results =
-            FaultResults::from_json(&fs::read_to_string(dir.join("faults/seen.json")).unwrap()).unwrap();
+            FaultResults::from_json(&fs::read_to_string(dir.join("faults/seen.json")).unwrap())
+                .unwrap();
         let path = dir.join("FAULTS.md");
         let page = fs::read_to_string(&path).unwrap();
         let (before, rest) = page.split_once(BEGIN).unwrap();
@@ -261,7 +336,11 @@ mod tests {
             let promised = std::time::Duration::from_millis(20);
             recorder.check_duration("open", took, promised, promised * 10);
             recorder.check_count("lost", 0, 0);
-            FaultRun { seed: 1, recorder, outcome: RunOutcome::Passed }
+            FaultRun {
+                seed: 1,
+                recorder,
+                outcome: RunOutcome::Passed,
+            }
         };
         let mut results = FaultResults::default();
         results.record_runs(23, "2026-11-25", "debug", &[run(10), run(30), run(15)]);
@@ -269,7 +348,10 @@ mod tests {
         let text = results.to_json();
         let parsed = FaultResults::from_json(&text).unwrap();
         assert_eq!(parsed.to_json(), text);
-        assert!(text.find("\"4\"") < text.find("\"23\""), "by number: {text}");
+        assert!(
+            text.find("\"4\"") < text.find("\"23\""),
+            "by number: {text}"
+        );
         let expected_lines = [
             "open: worst 30 ms, median 15 ms, promised 20 ms  MISSED",
             "lost: worst 0, median 0, promised 0",
@@ -283,16 +365,42 @@ mod tests {
         let run = |lost, outcome| {
             let mut recorder = Recorder::new(1, 1);
             recorder.record_count("lost", lost);
-            FaultRun { seed: 1, recorder, outcome }
+            FaultRun {
+                seed: 1,
+                recorder,
+                outcome,
+            }
         };
         let mut results = FaultResults::default();
         let failed = run(3, RunOutcome::Failed(Box::new("three were lost")));
-        results.record_runs(23, "2026-11-25", "debug", &[run(0, RunOutcome::Passed), failed]);
-        results.record_runs(23, "2026-11-26", "debug", &[run(9, RunOutcome::Skipped("no root".to_owned()))]);
-        results.record_runs(9, "2026-11-26", "debug", &[run(9, RunOutcome::Skipped("no root".to_owned()))]);
+        results.record_runs(
+            23,
+            "2026-11-25",
+            "debug",
+            &[run(0, RunOutcome::Passed), failed],
+        );
+        results.record_runs(
+            23,
+            "2026-11-26",
+            "debug",
+            &[run(9, RunOutcome::Skipped("no root".to_owned()))],
+        );
+        results.record_runs(
+            9,
+            "2026-11-26",
+            "debug",
+            &[run(9, RunOutcome::Skipped("no root".to_owned()))],
+        );
         let rendered = render_table(&FaultResults::from_json(&results.to_json()).unwrap());
-        assert!(rendered.contains("lost: 3 (n = 2, **1 failed**, 2026-11-25, debug)"), "{rendered}");
-        assert_eq!(results.to_json().matches("\"runs\"").count(), 1, "row 9 was never run");
+        assert!(
+            rendered.contains("lost: 3 (n = 2, **1 failed**, 2026-11-25, debug)"),
+            "{rendered}"
+        );
+        assert_eq!(
+            results.to_json().matches("\"runs\"").count(),
+            1,
+            "row 9 was never run"
+        );
     }
 
     #[test]
@@ -300,7 +408,9 @@ mod tests {
         let scenarios = include_str!("../scenarios/availability/faults.rs");
         for (row, number) in FAULT_CASES.iter().zip(1..) {
             assert_eq!(row.number, number);
-            let Coverage::Measured(trial, _) = &row.coverage else { continue };
+            let Coverage::Measured(trial, _) = &row.coverage else {
+                continue;
+            };
             let named = scenarios.contains(&format!(" = {number},"));
             assert_eq!(named, trial.in_suite, "row {number}");
         }

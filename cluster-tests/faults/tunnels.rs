@@ -52,11 +52,16 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
     // detect the fault itself.
     let is_send_only = *directions == [Direction::ToAgent];
     let (closed_label, last_routed_label) = match is_send_only {
-        true => ("send-only agent's tunnels closed after", "last session routed to a send-only agent"),
+        true => (
+            "send-only agent's tunnels closed after",
+            "last session routed to a send-only agent",
+        ),
         false => ("tunnels closed after", "last session routed to the agent"),
     };
     let opens = ConnectLoad::start(echo, 8, Duration::from_millis(100));
-    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
+    eventually("sessions are opened", WAIT_TIMEOUT, || {
+        (opens.count() > 50).then_some(())
+    });
     let blackholed_at = Instant::now();
     relay.black_hole(directions);
     eventually("the agent's tunnels close", WAIT_TIMEOUT, || {
@@ -69,15 +74,23 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
         WAIT_TIMEOUT,
     );
     // Sessions on other agents are unaffected. Those on the blackholed agent stall until it is back.
-    let (affected, unaffected): (Vec<_>, Vec<_>) =
-        held.sessions.drain(..).zip(held.members.drain(..)).partition(|(_, member)| *member == agent_id);
+    let (affected, unaffected): (Vec<_>, Vec<_>) = held
+        .sessions
+        .drain(..)
+        .zip(held.members.drain(..))
+        .partition(|(_, member)| *member == agent_id);
     (held.sessions, held.members) = unaffected.into_iter().unzip();
     recorder.check_count("sessions lost on other agents", held.count_lost(), 0);
-    let results: Vec<_> =
-        opens.finish().into_iter().filter(|opened| opened.started > blackholed_at).collect();
+    let results: Vec<_> = opens
+        .finish()
+        .into_iter()
+        .filter(|opened| opened.started > blackholed_at)
+        .collect();
     let tried = callers_routed_to(&site, &agent_id);
     let routed_to_agent = |opened: &&ConnectAttempt| {
-        opened.local_addr.is_some_and(|from| tried.get(&from.to_string()) == Some(&true))
+        opened
+            .local_addr
+            .is_some_and(|from| tried.get(&from.to_string()) == Some(&true))
     };
     let last = results
         .iter()
@@ -85,24 +98,38 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
         .map(|opened| opened.started - blackholed_at)
         .max()
         .unwrap_or_default();
-    let detection_limit =
-        if is_send_only { DEAD_TIMEOUT + Duration::from_secs(1) } else { SUSPECT_TIMEOUT + TIMER_SLACK };
+    let detection_limit = if is_send_only {
+        DEAD_TIMEOUT + Duration::from_secs(1)
+    } else {
+        SUSPECT_TIMEOUT + TIMER_SLACK
+    };
     recorder.check_duration(
         last_routed_label,
         last,
         detection_limit,
         detection_limit + Duration::from_secs(2),
     );
-    let late: Vec<_> =
-        results.iter().filter(|opened| opened.started > blackholed_at + detection_limit).cloned().collect();
+    let late: Vec<_> = results
+        .iter()
+        .filter(|opened| opened.started > blackholed_at + detection_limit)
+        .cloned()
+        .collect();
     recorder.check_count("failed opens after detection", count_failures(&late), 0);
-    recorder.record_count("failed opens before detection", count_failures(&results) - count_failures(&late));
+    recorder.record_count(
+        "failed opens before detection",
+        count_failures(&results) - count_failures(&late),
+    );
     let healed = Instant::now();
     relay.heal();
     eventually("the agent is active again", WAIT_TIMEOUT, || {
         (site.member_status(&agent_id) == "active").then_some(())
     });
-    recorder.check_duration("recovery after healing", healed.elapsed(), RECONNECT_LIMIT, WAIT_TIMEOUT);
+    recorder.check_duration(
+        "recovery after healing",
+        healed.elapsed(),
+        RECONNECT_LIMIT,
+        WAIT_TIMEOUT,
+    );
     (held.sessions, held.members) = affected.into_iter().unzip();
     recorder.check_count("sessions lost on the agent", held.count_lost(), 0);
 }
@@ -114,8 +141,12 @@ fn callers_routed_to(site: &Site, member: &str) -> BTreeMap<String, bool> {
     for record in site.sessions("echo") {
         let mut attempts = record["attempts"].as_array().into_iter().flatten();
         // A session that is being opened has a member, but no attempt yet.
-        let was_tried = record["agent_id"] == member || attempts.any(|attempt| attempt["agent_id"] == member);
-        let address = record["caller_address"].as_str().unwrap_or_default().to_owned();
+        let was_tried =
+            record["agent_id"] == member || attempts.any(|attempt| attempt["agent_id"] == member);
+        let address = record["caller_address"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
         *tried.entry(address).or_insert(true) &= was_tried;
     }
     tried
@@ -130,7 +161,10 @@ pub(super) fn idle_tunnels_send_keepalives(recorder: &mut Recorder) {
     let mut held = HeldSessions::open(&site, "echo", echo, 300);
     let connections = relay.connections();
     let count = |direction: Direction| {
-        connections.iter().map(|one| one.bytes_forwarded(direction)).collect::<Vec<_>>()
+        connections
+            .iter()
+            .map(|one| one.bytes_forwarded(direction))
+            .collect::<Vec<_>>()
     };
     let mut last: Vec<_> = Direction::BOTH
         .iter()
@@ -140,9 +174,11 @@ pub(super) fn idle_tunnels_send_keepalives(recorder: &mut Recorder) {
     let mut longest = Duration::ZERO;
     assert_holds("tunnels stay idle", OBSERVATION_PERIOD, || {
         let now = Instant::now();
-        for ((last_bytes, since), bytes) in
-            last.iter_mut().zip(Direction::BOTH.iter().flat_map(|direction| count(*direction)))
-        {
+        for ((last_bytes, since), bytes) in last.iter_mut().zip(
+            Direction::BOTH
+                .iter()
+                .flat_map(|direction| count(*direction)),
+        ) {
             longest = longest.max(now - *since);
             if bytes != *last_bytes {
                 *last_bytes = bytes;
@@ -158,7 +194,11 @@ pub(super) fn idle_tunnels_send_keepalives(recorder: &mut Recorder) {
         MIDDLEBOX_IDLE_TIMEOUT,
     );
     recorder.check_count("sessions lost", held.count_lost(), 0);
-    recorder.check_count("tunnel reconnects", relay.connections().len().abs_diff(connections.len()), 0);
+    recorder.check_count(
+        "tunnel reconnects",
+        relay.connections().len().abs_diff(connections.len()),
+        0,
+    );
 }
 
 /// Fault 22: the gateway crashes and all five agents reconnect.
@@ -168,22 +208,39 @@ pub(super) fn gateway_killed(recorder: &mut Recorder) {
     let echo = site.create_resource("echo", target::echo());
     let metrics = site.gateway.address("metrics");
     let tunnels = || {
-        http::get(metrics, "/metrics")
-            .map_or(0.0, |(_, text)| http::sum_samples(&text, "warren_gateway_tunnels", ""))
+        http::get(metrics, "/metrics").map_or(0.0, |(_, text)| {
+            http::sum_samples(&text, "warren_gateway_tunnels", "")
+        })
     };
-    eventually("every agent has two tunnels", WAIT_TIMEOUT, || (tunnels() == 10.0).then_some(()));
+    eventually("every agent has two tunnels", WAIT_TIMEOUT, || {
+        (tunnels() == 10.0).then_some(())
+    });
     site.kill_gateway();
     let killed = Instant::now();
-    eventually("the downtime has elapsed", WAIT_TIMEOUT, || (killed.elapsed() >= DOWNTIME).then_some(()));
+    eventually("the downtime has elapsed", WAIT_TIMEOUT, || {
+        (killed.elapsed() >= DOWNTIME).then_some(())
+    });
     site.restart_gateway();
     let restarted_at = Instant::now();
-    let (_, elapsed) = eventually("callers are served", WAIT_TIMEOUT, || caller::open_echo(echo).ok());
-    recorder.check_duration("first session after restart", elapsed, RECONNECT_LIMIT, WAIT_TIMEOUT);
+    let (_, elapsed) = eventually("callers are served", WAIT_TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    recorder.check_duration(
+        "first session after restart",
+        elapsed,
+        RECONNECT_LIMIT,
+        WAIT_TIMEOUT,
+    );
     eventually("all tunnels reconnect", WAIT_TIMEOUT, || {
         let (_, text) = http::get(site.gateway.address("metrics"), "/metrics").ok()?;
         (http::sum_samples(&text, "warren_gateway_tunnels", "") == 10.0).then_some(())
     });
-    recorder.check_duration("all tunnels reconnected", restarted_at.elapsed(), RECONNECT_LIMIT, WAIT_TIMEOUT);
+    recorder.check_duration(
+        "all tunnels reconnected",
+        restarted_at.elapsed(),
+        RECONNECT_LIMIT,
+        WAIT_TIMEOUT,
+    );
 }
 
 /// Fault 28: bulk transfers under 5% packet loss.
@@ -193,7 +250,9 @@ pub(super) fn packet_loss(recorder: &mut Recorder) {
         let mut lan = netns::Lan::new();
         let gateway_host = lan.add_host();
         let agent_host = lan.add_host();
-        let mut site = Site::builder().gateway_in(gateway_host.launch_env()).start();
+        let mut site = Site::builder()
+            .gateway_in(gateway_host.launch_env())
+            .start();
         site.add_agent_in(&agent_host.launch_env(), "agent-1", &[]);
         site.wait_for_members(1);
         let exchange = BulkTarget::start(u64::MAX);
@@ -201,8 +260,19 @@ pub(super) fn packet_loss(recorder: &mut Recorder) {
         let seed = recorder.random_below(u64::MAX);
         let run = || {
             let start = Instant::now();
-            let sizes = TransferSizes { up: BYTES_PER_DIRECTION, down: BYTES_PER_DIRECTION };
-            let lost = BulkLoad::start(bulk, [BulkSession { seed, sizes, rate: u64::MAX }]).finish(&exchange);
+            let sizes = TransferSizes {
+                up: BYTES_PER_DIRECTION,
+                down: BYTES_PER_DIRECTION,
+            };
+            let lost = BulkLoad::start(
+                bulk,
+                [BulkSession {
+                    seed,
+                    sizes,
+                    rate: u64::MAX,
+                }],
+            )
+            .finish(&exchange);
             assert!(lost.is_empty(), "SEED={seed}: {lost:?}");
             start.elapsed()
         };

@@ -29,7 +29,12 @@ impl<'a> Input<'a> {
 
     /// The bytes up to the next separator, which is skipped.
     pub(crate) fn part(&mut self) -> &'a [u8] {
-        let part = self.take(self.0.iter().position(|byte| *byte == SEPARATOR).unwrap_or(usize::MAX));
+        let part = self.take(
+            self.0
+                .iter()
+                .position(|byte| *byte == SEPARATOR)
+                .unwrap_or(usize::MAX),
+        );
         self.byte();
         part
     }

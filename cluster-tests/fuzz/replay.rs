@@ -28,8 +28,13 @@ fn saved_inputs_violate_no_property() {
     let mut failed = Vec::new();
     for target in TARGETS {
         let file = format!("corpus/{}.base64", target.name);
-        let corpus = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&file)).expect(&file);
-        assert!((1..=MAX_CORPUS_BYTES).contains(&corpus.len()), "{file} has {} bytes", corpus.len());
+        let corpus =
+            fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&file)).expect(&file);
+        assert!(
+            (1..=MAX_CORPUS_BYTES).contains(&corpus.len()),
+            "{file} has {} bytes",
+            corpus.len()
+        );
         for (index, line) in corpus.lines().enumerate() {
             let input = BASE64_STANDARD.decode(line).expect(&file);
             if catch_unwind(|| (target.check)(&input)).is_err() {

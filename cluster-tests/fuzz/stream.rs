@@ -25,7 +25,11 @@ pub(crate) struct ScriptedPeer<'a> {
 
 impl<'a> ScriptedPeer<'a> {
     pub(crate) const fn new(bytes: &'a [u8], read_size: usize) -> Self {
-        Self { unread: bytes, received: Vec::new(), read_size }
+        Self {
+            unread: bytes,
+            received: Vec::new(),
+            read_size,
+        }
     }
 }
 
@@ -74,7 +78,11 @@ pub(crate) async fn send_split(socket: &mut TcpStream, bytes: &[u8], write_size:
 }
 
 /// Sends `bytes` as [`send_split`] does, closes the sending side, and returns what the other end sends until it closes.
-pub(crate) async fn send_and_read_reply(mut socket: TcpStream, bytes: &[u8], write_size: usize) -> Vec<u8> {
+pub(crate) async fn send_and_read_reply(
+    mut socket: TcpStream,
+    bytes: &[u8],
+    write_size: usize,
+) -> Vec<u8> {
     send_split(&mut socket, bytes, write_size).await;
     let mut received = Vec::new();
     // Both calls fail if the other end closed with unread input.
@@ -89,7 +97,9 @@ impl AsyncRead for ScriptedPeer<'_> {
         _: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (piece, rest) = self.unread.split_at(self.unread.len().min(self.read_size).min(out.remaining()));
+        let (piece, rest) = self
+            .unread
+            .split_at(self.unread.len().min(self.read_size).min(out.remaining()));
         out.put_slice(piece);
         self.unread = rest;
         Poll::Ready(Ok(()))
@@ -97,7 +107,11 @@ impl AsyncRead for ScriptedPeer<'_> {
 }
 
 impl AsyncWrite for ScriptedPeer<'_> {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.received.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }

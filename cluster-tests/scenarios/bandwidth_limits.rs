@@ -17,7 +17,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Site, caller, eventually, http, servers::http_app, target, uninterrupted, wait};
+use warren_testkit::{
+    Site, caller, eventually, http, servers::http_app, target, uninterrupted, wait,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLE_PERIOD: Duration = Duration::from_millis(500);
@@ -56,26 +58,44 @@ impl Transfer {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        self.sockets.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
+        self.sockets
+            .iter()
+            .for_each(|socket| _ = socket.shutdown(Shutdown::Both));
     }
 }
 
 /// Waits until each transfer runs at its expected outbound and inbound rate, in Mbit/s of wire bytes.
 fn wait_for_rates(description: &str, expected: &[(&Transfer, [f64; 2])]) {
-    let counters = || expected.iter().flat_map(|(one, _)| &one.received).map(|bytes| bytes.load(Relaxed));
+    let counters = || {
+        expected
+            .iter()
+            .flat_map(|(one, _)| &one.received)
+            .map(|bytes| bytes.load(Relaxed))
+    };
     let wanted: Vec<f64> = expected.iter().flat_map(|(_, rates)| *rates).collect();
     let mut samples = Vec::new();
     let settled = wait::poll_until(TIMEOUT, || {
         let start = Instant::now();
         let before = counters().collect::<Vec<_>>();
         wait::sleep_until(start + SAMPLE_PERIOD);
-        let megabits = counters().zip(before).map(|(after, before)| (after - before) as f64 * 8e-6);
-        let rates: Vec<f64> = megabits.map(|megabits| megabits / start.elapsed().as_secs_f64()).collect();
+        let megabits = counters()
+            .zip(before)
+            .map(|(after, before)| (after - before) as f64 * 8e-6);
+        let rates: Vec<f64> = megabits
+            .map(|megabits| megabits / start.elapsed().as_secs_f64())
+            .collect();
         samples.push(format!("{rates:.2?}"));
         // Headers take 5 to 8 % of a limit.
-        rates.iter().zip(&wanted).all(|(rate, limit)| (0.8..=1.0).contains(&(rate / limit))).then_some(())
+        rates
+            .iter()
+            .zip(&wanted)
+            .all(|(rate, limit)| (0.8..=1.0).contains(&(rate / limit)))
+            .then_some(())
     });
-    assert!(settled.is_some(), "{description}: expected {wanted:?} Mbit/s, measured {samples:#?}");
+    assert!(
+        settled.is_some(),
+        "{description}: expected {wanted:?} Mbit/s, measured {samples:#?}"
+    );
 }
 
 #[test]
@@ -93,14 +113,26 @@ fn limits_hold_for_the_whole_group_and_change_on_open_sessions() {
         site.create_resource_with(name, target.local_addr().unwrap(), &flags)
     });
     let echo = site.create_resource("echo", target::echo());
-    let web =
-        site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--bandwidth", "64Mbit"]);
+    let web = site.create_resource_with(
+        "web",
+        http_app::mirror(),
+        &["--http", "on", "--bandwidth", "64Mbit"],
+    );
 
     let start = Instant::now();
-    assert_eq!(http::get(web, "/large").unwrap().1.len(), http_app::LARGE_BODY_LEN);
+    assert_eq!(
+        http::get(web, "/large").unwrap().1.len(),
+        http_app::LARGE_BODY_LEN
+    );
     assert!(http_app::LARGE_BODY_LEN as f64 * 8.0 / start.elapsed().as_secs_f64() < 64e6);
 
-    site.run_json(&["groups", "update", "site", "--bandwidth", "outbound=12Mbit,inbound=6Mbit"]);
+    site.run_json(&[
+        "groups",
+        "update",
+        "site",
+        "--bandwidth",
+        "outbound=12Mbit,inbound=6Mbit",
+    ]);
     let first = Transfer::start(on_a, &target);
     wait_for_rates("one agent uses the whole limit", &[(&first, [12.0, 6.0])]);
     let [second, third] = [on_a, on_b].map(|resource| Transfer::start(resource, &target));
@@ -113,22 +145,34 @@ fn limits_hold_for_the_whole_group_and_change_on_open_sessions() {
     drop(second);
 
     site.run_json(&["resources", "update", "on-b", "--bandwidth", "2Mbit"]);
-    wait_for_rates("a resource's limit leaves the rest", &[(&first, [10.0, 4.0]), (&third, [2.0, 2.0])]);
+    wait_for_rates(
+        "a resource's limit leaves the rest",
+        &[(&first, [10.0, 4.0]), (&third, [2.0, 2.0])],
+    );
     site.run_json(&["resources", "update", "on-b", "--bandwidth", "none"]);
 
     fs::write(&file, "limits: {bandwidth: 2Mbit}").unwrap();
     site.agents[0].process.send_sighup();
     site.run_json(&["groups", "update", "site", "--bandwidth", "10Mbit"]);
-    wait_for_rates("the group cannot raise an agent's limit", &[(&first, [2.0; 2]), (&third, [8.0; 2])]);
+    wait_for_rates(
+        "the group cannot raise an agent's limit",
+        &[(&first, [2.0; 2]), (&third, [8.0; 2])],
+    );
     assert_eq!(site.status()["bandwidth"], "10Mbit");
     eventually("status shows the agent's limit", TIMEOUT, || {
         (site.member(&site.agents[0].id)["bandwidth"] == "2Mbit").then_some(())
     });
     let metrics = http::metrics(site.agents[0].process.address("metrics"));
     let share = "warren_agent_bandwidth_share_bytes_per_second";
-    assert_eq!(http::sum_samples(&metrics, share, r#"resource="",direction="inbound""#), 250_000.0);
+    assert_eq!(
+        http::sum_samples(&metrics, share, r#"resource="",direction="inbound""#),
+        250_000.0
+    );
 
     site.agents[0].process.kill();
     site.agents[2].process.kill();
-    wait_for_rates("without quorum, the survivor takes over the limit", &[(&third, [10.0; 2])]);
+    wait_for_rates(
+        "without quorum, the survivor takes over the limit",
+        &[(&third, [10.0; 2])],
+    );
 }

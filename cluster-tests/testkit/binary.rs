@@ -39,7 +39,10 @@ pub fn warren() -> Command {
 
 /// Like [`warren`], in the given launch environment.
 pub fn warren_in(launch_env: &LaunchEnv) -> Command {
-    let binary = launch_env.binary.as_deref().unwrap_or_else(|| warren_binary());
+    let binary = launch_env
+        .binary
+        .as_deref()
+        .unwrap_or_else(|| warren_binary());
     let mut command = match &*launch_env.prefix {
         [] => Command::new(binary),
         [program, args @ ..] => {
@@ -69,7 +72,10 @@ pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
     for (name, _) in env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             cargo.env_remove(name);
         }
     }
@@ -89,8 +95,11 @@ fn build_warren() -> PathBuf {
     // Test binaries are in <target>/<profile>/deps. This package's other binaries are in <target>/<profile>.
     let executable = env::current_exe().expect("path of the test binary");
     let dir = executable.parent().expect("binary has a parent directory");
-    let profile =
-        if dir.ends_with("deps") { dir.parent().expect("deps has a parent directory") } else { dir };
+    let profile = if dir.ends_with("deps") {
+        dir.parent().expect("deps has a parent directory")
+    } else {
+        dir
+    };
     profile.join("warren")
 }
 
@@ -106,16 +115,21 @@ mod tests {
         let executable = env::current_exe().unwrap();
         let cargo = cargo();
         let scripts = fs::read_dir(executable.ancestors().nth(2).unwrap().join("build")).unwrap();
-        let outputs =
-            scripts.filter_map(|script| fs::read_to_string(script.unwrap().path().join("output")).ok());
+        let outputs = scripts
+            .filter_map(|script| fs::read_to_string(script.unwrap().path().join("output")).ok());
         let outputs: String = outputs.collect();
-        let watched: Vec<_> =
-            outputs.lines().filter_map(|line| line.split_once(":rerun-if-env-changed=")).collect();
+        let watched: Vec<_> = outputs
+            .lines()
+            .filter_map(|line| line.split_once(":rerun-if-env-changed="))
+            .collect();
         assert!(!watched.is_empty());
         for (_, name) in watched {
             let is_set_by_cargo = name.starts_with("CARGO_") || name == "OUT_DIR";
             let is_removed = cargo.get_envs().any(|(removed, _)| removed == name);
-            assert!(!is_set_by_cargo || is_removed || env::var_os(name).is_none(), "{name} is inherited");
+            assert!(
+                !is_set_by_cargo || is_removed || env::var_os(name).is_none(),
+                "{name} is inherited"
+            );
         }
     }
 }

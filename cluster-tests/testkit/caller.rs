@@ -44,7 +44,11 @@ pub fn round_trip(socket: &mut (impl Read + Write), message: &[u8]) -> io::Resul
     socket.write_all(message)?;
     let mut echoed = vec![0; message.len()];
     socket.read_exact(&mut echoed)?;
-    if echoed == message { Ok(()) } else { Err(io::Error::other("the echo differs from what was sent")) }
+    if echoed == message {
+        Ok(())
+    } else {
+        Err(io::Error::other("the echo differs from what was sent"))
+    }
 }
 
 /// Sends `length` bytes through an echo session, closes the sending side, and checks that exactly these bytes
@@ -64,11 +68,16 @@ pub fn verify_echo(address: SocketAddr, length: usize) -> io::Result<()> {
     });
     let mut received = Vec::with_capacity(length);
     socket.read_to_end(&mut received)?;
-    sender.join().map_err(|_| io::Error::other("the sender panicked"))??;
+    sender
+        .join()
+        .map_err(|_| io::Error::other("the sender panicked"))??;
     if received == expected {
         Ok(())
     } else {
-        Err(io::Error::other(format!("{} bytes echoed of {length}, or the data differs", received.len())))
+        Err(io::Error::other(format!(
+            "{} bytes echoed of {length}, or the data differs",
+            received.len()
+        )))
     }
 }
 
@@ -84,7 +93,9 @@ pub fn read_text(address: SocketAddr) -> io::Result<String> {
 /// Returns whether a new session is refused, closed or reset without any data, as expected when no target was
 /// reached.
 pub fn closes_without_data(address: SocketAddr) -> bool {
-    connect(address).map_or(true, |mut socket| wait_for_close(&mut socket, IO_TIMEOUT).is_ok())
+    connect(address).map_or(true, |mut socket| {
+        wait_for_close(&mut socket, IO_TIMEOUT).is_ok()
+    })
 }
 
 /// Waits until the peer closes or resets the connection.
@@ -99,7 +110,12 @@ pub fn wait_for_close(socket: &mut TcpStream, timeout: Duration) -> Result<(), S
         .map_err(|error| error.to_string())?;
     match uninterrupted(|| socket.read(&mut [0])) {
         Ok(1) => Err("received unexpected data".to_owned()),
-        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+            ) =>
+        {
             Err(format!("connection still open after {timeout:.1?}"))
         }
         Ok(_) | Err(_) => Ok(()),
@@ -108,13 +124,20 @@ pub fn wait_for_close(socket: &mut TcpStream, timeout: Duration) -> Result<(), S
 
 /// Asserts that the peer resets the connection without sending more data.
 pub fn expect_reset(mut socket: TcpStream, timeout: Duration) {
-    let end = socket.set_read_timeout(Some(timeout)).and_then(|()| uninterrupted(|| socket.read(&mut [0])));
-    assert_eq!(end.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
+    let end = socket
+        .set_read_timeout(Some(timeout))
+        .and_then(|()| uninterrupted(|| socket.read(&mut [0])));
+    assert_eq!(
+        end.map_err(|error| error.kind()),
+        Err(io::ErrorKind::ConnectionReset)
+    );
 }
 
 /// Returns non-repeating test data, so that lost, duplicated or reordered chunks are detected.
 pub fn pattern(length: usize) -> Vec<u8> {
-    (0..length as u64).map(|index| (index.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect()
+    (0..length as u64)
+        .map(|index| (index.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
+        .collect()
 }
 
 #[cfg(test)]
@@ -136,9 +159,17 @@ mod tests {
     fn wait_for_close_accepts_only_fin_or_reset() {
         const SHORT: Duration = Duration::from_millis(20);
         let (mut client, mut server) = socket_pair();
-        assert!(wait_for_close(&mut client, SHORT).unwrap_err().contains("still open"));
+        assert!(
+            wait_for_close(&mut client, SHORT)
+                .unwrap_err()
+                .contains("still open")
+        );
         server.write_all(b"x").unwrap();
-        assert!(wait_for_close(&mut client, IO_TIMEOUT).unwrap_err().contains("unexpected data"));
+        assert!(
+            wait_for_close(&mut client, IO_TIMEOUT)
+                .unwrap_err()
+                .contains("unexpected data")
+        );
         drop(server);
         wait_for_close(&mut client, IO_TIMEOUT).unwrap();
         let (mut client, server) = socket_pair();

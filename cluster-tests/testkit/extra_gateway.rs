@@ -22,18 +22,39 @@ impl ExtraGateway {
         let host = format!("127.0.0.{number}");
         // After a restart, agents must find the gateway at the same address.
         let listen = crate::ports::reserve().to_string();
-        let own = ["gateway", "--listen", &listen, "--metrics", "127.0.0.1:0", "--ingress-host", &host];
+        let own = [
+            "gateway",
+            "--listen",
+            &listen,
+            "--metrics",
+            "127.0.0.1:0",
+            "--ingress-host",
+            &host,
+        ];
         let data_args = ["--data-dir", &data];
         let own = own.iter().chain(shared_args).chain(&data_args);
         let args: Vec<String> = own.map(ToString::to_string).collect();
         let mut process = Process::start(&name, &dir, &args, &LaunchEnv::default());
         let ready = process.wait_ready();
-        let url = ready["url"].as_str().expect("ready file has the gateway's URL").to_owned();
-        Self { process, url, name, args }
+        let url = ready["url"]
+            .as_str()
+            .expect("ready file has the gateway's URL")
+            .to_owned();
+        Self {
+            process,
+            url,
+            name,
+            args,
+        }
     }
 
     pub fn restart(&mut self, site: &Site) {
-        self.process = Process::start(&self.name, &site.path(&self.name), &self.args, &LaunchEnv::default());
+        self.process = Process::start(
+            &self.name,
+            &site.path(&self.name),
+            &self.args,
+            &LaunchEnv::default(),
+        );
         self.process.wait_ready();
     }
 }

@@ -46,7 +46,10 @@ pub struct CallRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
     /// Replaces the config, if the config has the expected revision.
-    Write { expected: Option<Revision>, document: DocumentId },
+    Write {
+        expected: Option<Revision>,
+        document: DocumentId,
+    },
     /// Reads the config.
     Read,
     /// A change to something other than the document, such as an agent's state.
@@ -65,7 +68,10 @@ pub enum CallOutcome {
     /// The write may have been applied, or may be applied later.
     Unknown,
     /// A successful read.
-    Read { revision: Revision, document: DocumentId },
+    Read {
+        revision: Revision,
+        document: DocumentId,
+    },
     /// A failed read.
     ReadFailed,
 }
@@ -111,20 +117,40 @@ impl RecordedHistory {
 
 impl HistoryRecorder {
     pub fn new(start: Instant) -> Self {
-        Self { start, calls: Mutex::default() }
+        Self {
+            start,
+            calls: Mutex::default(),
+        }
     }
 
     /// Performs one call and records its outcome and timing.
-    pub fn record(&self, client: usize, op: Op, perform: impl FnOnce() -> CallOutcome) -> CallOutcome {
+    pub fn record(
+        &self,
+        client: usize,
+        op: Op,
+        perform: impl FnOnce() -> CallOutcome,
+    ) -> CallOutcome {
         let invoked = self.start.elapsed();
         let outcome = perform();
-        let call = CallRecord { client, op, outcome, invoked, returned: self.start.elapsed() };
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(call);
+        let call = CallRecord {
+            client,
+            op,
+            outcome,
+            invoked,
+            returned: self.start.elapsed(),
+        };
+        self.calls
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(call);
         outcome
     }
 
     /// All calls that have finished so far.
     pub fn calls(&self) -> Vec<CallRecord> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.calls
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }

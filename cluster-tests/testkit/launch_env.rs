@@ -23,7 +23,12 @@ pub struct LaunchEnv {
 impl Default for LaunchEnv {
     /// Runs the binary under test directly, on loopback.
     fn default() -> Self {
-        Self { prefix: Vec::new(), env: Vec::new(), address: Ipv4Addr::LOCALHOST.into(), binary: None }
+        Self {
+            prefix: Vec::new(),
+            env: Vec::new(),
+            address: Ipv4Addr::LOCALHOST.into(),
+            binary: None,
+        }
     }
 }
 
@@ -40,30 +45,50 @@ impl LaunchEnv {
 
     /// Makes processes listen on `0.0.0.0`.
     pub fn listen_on_all_addresses(self) -> Self {
-        Self { address: Ipv4Addr::UNSPECIFIED.into(), ..self }
+        Self {
+            address: Ipv4Addr::UNSPECIFIED.into(),
+            ..self
+        }
     }
 
     /// Returns an environment that runs a different binary, such as an older version.
     pub fn with_binary(binary: impl Into<PathBuf>) -> Self {
-        Self { binary: Some(binary.into()), ..Self::default() }
+        Self {
+            binary: Some(binary.into()),
+            ..Self::default()
+        }
     }
 
     /// Returns an environment in which `file` is mounted over `/etc/hosts`.
     pub fn with_hosts_file(file: &Path) -> Self {
-        let mount = format!("mount --bind '{}' /etc/hosts && exec \"$@\"", file.display());
+        let mount = format!(
+            "mount --bind '{}' /etc/hosts && exec \"$@\"",
+            file.display()
+        );
         let prefix = ["unshare", "--mount", "--", "sh", "-e", "-c", &mount, "sh"];
-        Self { prefix: prefix.map(str::to_owned).to_vec(), ..Self::default() }
+        Self {
+            prefix: prefix.map(str::to_owned).to_vec(),
+            ..Self::default()
+        }
     }
 
     /// Returns an environment in which SIGINT and SIGHUP are not ignored, even if the tests run in the background.
     pub fn interruptible() -> Self {
-        Self { prefix: ["env", "--default-signal=INT,HUP"].map(str::to_owned).to_vec(), ..Self::default() }
+        Self {
+            prefix: ["env", "--default-signal=INT,HUP"]
+                .map(str::to_owned)
+                .to_vec(),
+            ..Self::default()
+        }
     }
 
     /// Returns an environment that ignores the terminal's signals, like `nohup COMMAND &` in a script.
     pub fn background_job() -> Self {
         let prefix = ["env", "--ignore-signal=INT,QUIT,HUP"];
-        Self { prefix: prefix.map(str::to_owned).to_vec(), ..Self::default() }
+        Self {
+            prefix: prefix.map(str::to_owned).to_vec(),
+            ..Self::default()
+        }
     }
 
     /// Makes the process wait as long as in production.

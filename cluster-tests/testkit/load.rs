@@ -23,5 +23,8 @@ const IO_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Returns the value of the `SEED` environment variable, or `default`.
 pub fn seed_from_env(default: u64) -> u64 {
-    env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(default)
+    env::var("SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(default)
 }

@@ -15,8 +15,13 @@ pub fn reserve() -> SocketAddr {
 
 /// Reserves a port on `ip`, in the calling thread's network namespace.
 pub fn reserve_on(ip: IpAddr) -> SocketAddr {
-    let family = if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None).expect("a socket");
+    let family = if ip.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
+    let socket =
+        net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None).expect("a socket");
     sockopt::set_socket_reuseaddr(&socket, true).expect("set socket option");
     net::bind(&socket, &SocketAddr::new(ip, 0)).expect("a free port");
     let address = net::getsockname(&socket).expect("a bound socket has an address");
@@ -36,10 +41,16 @@ mod tests {
     #[test]
     fn reserved_port_refuses_connections_until_a_server_listens_and_stays_bound_afterward() {
         let address = reserve();
-        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            TcpStream::connect(address).unwrap_err().kind(),
+            ErrorKind::ConnectionRefused
+        );
         let server = TcpListener::bind(address).unwrap();
         drop(server);
         let without_reuse = crate::target::socket().unwrap();
-        assert_eq!(net::bind(&without_reuse, &address), Err(rustix::io::Errno::ADDRINUSE));
+        assert_eq!(
+            net::bind(&without_reuse, &address),
+            Err(rustix::io::Errno::ADDRINUSE)
+        );
     }
 }

@@ -45,17 +45,35 @@ impl Process {
         let ready_file = dir.join("ready.json");
         let _ = fs::remove_file(&ready_file);
         let log = dir.join("log");
-        let output = File::options().create(true).append(true).open(&log).expect("a log can be written");
+        let output = File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .expect("a log can be written");
         let mut command = warren_in(launch_env);
         // Tests put an agent on one of several gateways, or behind a relay, and rely on it staying there.
-        if launch_env.env.iter().all(|(name, _)| name != PIN_GATEWAYS_VARIABLE) {
+        if launch_env
+            .env
+            .iter()
+            .all(|(name, _)| name != PIN_GATEWAYS_VARIABLE)
+        {
             command.env(PIN_GATEWAYS_VARIABLE, "true");
         }
         command.args(args).arg("--ready-file").arg(&ready_file);
-        command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file handle")).stderr(output);
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().expect("a file handle"))
+            .stderr(output);
         let child = command.spawn().expect("the binary starts");
-        let data_dir = args.iter().skip_while(|arg| *arg != "--data-dir").take(2).cloned();
-        let upgrade_args = [args[0].clone(), "upgrade".to_owned()].into_iter().chain(data_dir).collect();
+        let data_dir = args
+            .iter()
+            .skip_while(|arg| *arg != "--data-dir")
+            .take(2)
+            .cloned();
+        let upgrade_args = [args[0].clone(), "upgrade".to_owned()]
+            .into_iter()
+            .chain(data_dir)
+            .collect();
         Self {
             name: name.to_owned(),
             child,
@@ -70,7 +88,11 @@ impl Process {
     pub fn wait_ready(&mut self) -> Value {
         let (ready, _) = eventually(&format!("{} is ready", self.name), READY_TIMEOUT, || {
             if let Some(status) = self.exit_status() {
-                panic!("{} ended with {status} before it was ready:\n{}", self.name, self.log());
+                panic!(
+                    "{} ended with {status} before it was ready:\n{}",
+                    self.name,
+                    self.log()
+                );
             }
             let text = fs::read_to_string(&self.ready_file).ok()?;
             Some(serde_json::from_str(&text).expect("a ready file is written whole"))
@@ -81,7 +103,9 @@ impl Process {
     /// An address from the ready file, such as `metrics`.
     pub fn address(&mut self, name: &str) -> SocketAddr {
         let ready = self.wait_ready();
-        let address = ready[name].as_str().and_then(|address| address.parse().ok());
+        let address = ready[name]
+            .as_str()
+            .and_then(|address| address.parse().ok());
         address.unwrap_or_else(|| panic!("no address `{name}` in {ready}"))
     }
 
@@ -101,7 +125,10 @@ impl Process {
 
     /// Waits for the process to exit. Panics after `timeout`.
     pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
-        eventually(&format!("{} ends", self.name), timeout, || self.exit_status()).0
+        eventually(&format!("{} ends", self.name), timeout, || {
+            self.exit_status()
+        })
+        .0
     }
 
     /// Runs `warren agent upgrade` or `warren gateway upgrade`. From then on, signals go to all
@@ -134,15 +161,22 @@ impl Process {
         let own_argument = self.ready_file.as_os_str().as_encoded_bytes();
         let has_argument = |pid: &u32| {
             let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            arguments.split(|byte| *byte == 0).any(|argument| argument == own_argument)
+            arguments
+                .split(|byte| *byte == 0)
+                .any(|argument| argument == own_argument)
         };
         let entries = fs::read_dir("/proc").expect("procfs is mounted").flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(has_argument).collect()
+        entries
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .filter(has_argument)
+            .collect()
     }
 
     /// Sends a signal to one of the [`Self::generations`], unless it has exited.
     pub fn signal_generation(&self, pid: u32, signal: Signal) {
-        if let Some(pid) = Pid::from_raw(pid.cast_signed()).filter(|_| self.generations().contains(&pid)) {
+        if let Some(pid) =
+            Pid::from_raw(pid.cast_signed()).filter(|_| self.generations().contains(&pid))
+        {
             let _ = kill_process(pid, signal);
         }
     }
@@ -168,10 +202,14 @@ impl Process {
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
         eventually(&format!("{} stops", self.name), READY_TIMEOUT, || {
-            let threads = fs::read_dir(format!("/proc/{}/task", self.pid())).ok()?.flatten();
+            let threads = fs::read_dir(format!("/proc/{}/task", self.pid()))
+                .ok()?
+                .flatten();
             let mut statuses =
                 threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok());
-            statuses.all(|status| status.contains("State:\tT") || status.contains("State:\tZ")).then_some(())
+            statuses
+                .all(|status| status.contains("State:\tT") || status.contains("State:\tZ"))
+                .then_some(())
         });
     }
 
@@ -186,11 +224,17 @@ impl Process {
     /// Returns the contents of all writable memory mappings, for tests that search for secrets. Requires
     /// root.
     pub fn dump_writable_memory(&self) -> Vec<u8> {
-        let maps = fs::read_to_string(format!("/proc/{}/maps", self.pid())).expect("a process has maps");
-        let memory = File::open(format!("/proc/{}/mem", self.pid())).expect("open process memory as root");
+        let maps =
+            fs::read_to_string(format!("/proc/{}/maps", self.pid())).expect("a process has maps");
+        let memory =
+            File::open(format!("/proc/{}/mem", self.pid())).expect("open process memory as root");
         let mut all = Vec::new();
         for line in maps.lines().filter(|line| line.contains(" rw")) {
-            let (from, to) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
+            let (from, to) = line
+                .split(' ')
+                .next()
+                .and_then(|range| range.split_once('-'))
+                .expect("a range");
             let read = |text| u64::from_str_radix(text, 16).expect("an address");
             let from = read(from);
             let to = read(to);
@@ -205,7 +249,11 @@ impl Process {
 
     /// Returns the process ID, which is that of one of the generations after an upgrade.
     pub fn pid(&self) -> u32 {
-        let successor = self.has_successors.load(SeqCst).then(|| self.generations().pop()).flatten();
+        let successor = self
+            .has_successors
+            .load(SeqCst)
+            .then(|| self.generations().pop())
+            .flatten();
         successor.unwrap_or_else(|| self.child.id())
     }
 
@@ -227,14 +275,18 @@ impl Process {
     fn proc_status_bytes(&self, key: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix(key));
-        let kib =
-            line.and_then(|line| line.split_whitespace().next()).and_then(|kib| kib.parse::<u64>().ok());
+        let kib = line
+            .and_then(|line| line.split_whitespace().next())
+            .and_then(|kib| kib.parse::<u64>().ok());
         kib.unwrap_or(0) * 1024
     }
 
     pub fn signal(&self, signal: Signal) {
         if self.has_successors.load(SeqCst) {
-            let pids = self.generations().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed()));
+            let pids = self
+                .generations()
+                .into_iter()
+                .filter_map(|pid| Pid::from_raw(pid.cast_signed()));
             // A generation may just have exited.
             return pids.for_each(|pid| kill_process(pid, signal).unwrap_or_default());
         }

@@ -37,7 +37,10 @@ pub fn require(requirements: &[Requirement]) {
 
 /// Describes the missing requirements, if any.
 pub fn missing(requirements: &[Requirement]) -> Option<String> {
-    let missing: Vec<_> = requirements.iter().filter_map(|requirement| requirement.missing()).collect();
+    let missing: Vec<_> = requirements
+        .iter()
+        .filter_map(|requirement| requirement.missing())
+        .collect();
     (!missing.is_empty()).then(|| missing.join(", "))
 }
 
@@ -45,15 +48,26 @@ impl Requirement {
     /// Describes the requirement if it is not met.
     fn missing(self) -> Option<String> {
         let (is_met, message) = match self {
-            Self::Program(name) => (find_program(name).is_some(), format!("{name} is not installed")),
-            Self::Python(module) => {
-                (python_can_import(module), format!("Python module {module} is not installed"))
-            }
-            Self::Root => (rustix::process::geteuid().is_root(), "root privileges are required".to_owned()),
-            Self::Namespaces => {
-                (can_create_namespaces(), "cannot create network and mount namespaces".to_owned())
-            }
-            Self::FakeTime => (libfaketime_path().is_some(), "libfaketime is not installed".to_owned()),
+            Self::Program(name) => (
+                find_program(name).is_some(),
+                format!("{name} is not installed"),
+            ),
+            Self::Python(module) => (
+                python_can_import(module),
+                format!("Python module {module} is not installed"),
+            ),
+            Self::Root => (
+                rustix::process::geteuid().is_root(),
+                "root privileges are required".to_owned(),
+            ),
+            Self::Namespaces => (
+                can_create_namespaces(),
+                "cannot create network and mount namespaces".to_owned(),
+            ),
+            Self::FakeTime => (
+                libfaketime_path().is_some(),
+                "libfaketime is not installed".to_owned(),
+            ),
         };
         (!is_met).then_some(message)
     }
@@ -61,7 +75,12 @@ impl Requirement {
 
 /// Returns the path of the thread-safe build of libfaketime.
 pub(crate) fn libfaketime_path() -> Option<PathBuf> {
-    let dirs = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
+    let dirs = [
+        "/usr/lib/x86_64-linux-gnu",
+        "/usr/lib/aarch64-linux-gnu",
+        "/usr/lib64",
+        "/usr/lib",
+    ];
     let paths = dirs.map(|dir| Path::new(dir).join("faketime/libfaketimeMT.so.1"));
     paths.into_iter().find(|path| path.exists())
 }
@@ -74,14 +93,18 @@ pub(crate) fn find_program(program: &str) -> Option<PathBuf> {
 }
 
 fn python_can_import(module: &str) -> bool {
-    let probe =
-        Command::new("python3").args(["-c", &format!("import {module}")]).stderr(Stdio::null()).status();
+    let probe = Command::new("python3")
+        .args(["-c", &format!("import {module}")])
+        .stderr(Stdio::null())
+        .status();
     probe.is_ok_and(|status| status.success())
 }
 
 fn can_create_namespaces() -> bool {
     let mut probe = Command::new("unshare");
-    probe.args(["--net", "--mount", "--", "ip", "link", "set", "lo", "up"]).stdin(Stdio::null());
+    probe
+        .args(["--net", "--mount", "--", "ip", "link", "set", "lo", "up"])
+        .stdin(Stdio::null());
     probe.stdout(Stdio::null()).stderr(Stdio::null());
     probe.status().is_ok_and(|status| status.success())
 }

@@ -50,19 +50,35 @@ pub enum RpcError {
 impl RpcClient {
     /// Connects to a gateway as a user. The gateway's certificate is for `name`.
     pub fn to_gateway(address: SocketAddr, name: &str, ca: &Path, token: &str) -> Self {
-        let mut token: MetadataValue<Ascii> = format!("Bearer {token}").parse().expect("a token is ASCII");
+        let mut token: MetadataValue<Ascii> =
+            format!("Bearer {token}").parse().expect("a token is ASCII");
         token.set_sensitive(true);
         Self::new(address, name, tls_config_with_ca(ca), Some(token))
     }
 
     /// Connects to the agent with this id, as another member of its group.
     pub fn to_peer(address: SocketAddr, id: &str, credentials: &AgentCredentials) -> Self {
-        let config = credentials.client_config("h2").expect("credentials of an agent");
-        Self::new(address, &format!("{id}.agent.warren.internal"), config, None)
+        let config = credentials
+            .client_config("h2")
+            .expect("credentials of an agent");
+        Self::new(
+            address,
+            &format!("{id}.agent.warren.internal"),
+            config,
+            None,
+        )
     }
 
-    fn new(address: SocketAddr, name: &str, tls: ClientConfig, token: Option<MetadataValue<Ascii>>) -> Self {
-        let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    fn new(
+        address: SocketAddr,
+        name: &str,
+        tls: ClientConfig,
+        token: Option<MetadataValue<Ascii>>,
+    ) -> Self {
+        let runtime = runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build();
         let runtime = runtime.expect("a runtime");
         let tls = TlsConnector::from(Arc::new(tls));
         let name = ServerName::try_from(name.to_owned()).expect("a server has a name");
@@ -72,11 +88,16 @@ impl RpcClient {
             async move { timeout(CONNECT_TIMEOUT, dial(tls, name, address)).await? }
         });
         // The connector does TLS itself.
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address is a URI");
+        let endpoint =
+            Endpoint::from_shared(format!("http://{address}")).expect("an address is a URI");
         let entered = runtime.enter();
         let channel = endpoint.connect_with_connector_lazy(connector);
         drop(entered);
-        Self { runtime, channel, token }
+        Self {
+            runtime,
+            channel,
+            token,
+        }
     }
 
     /// Calls a unary method, such as `Config/Get`.
@@ -84,25 +105,43 @@ impl RpcClient {
     /// # Errors
     ///
     /// Fails if the request cannot be sent, the server returns an error, or the call times out.
-    pub fn call<Q, A>(&self, method: &str, message: Q, call_timeout: Duration) -> Result<A, RpcError>
+    pub fn call<Q, A>(
+        &self,
+        method: &str,
+        message: Q,
+        call_timeout: Duration,
+    ) -> Result<A, RpcError>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
         let path = PathAndQuery::try_from(format!("/warren.v1.{method}"));
-        let path = path.map_err(|error| RpcError::NotSent(format!("{method} is no method: {error}")))?;
+        let path =
+            path.map_err(|error| RpcError::NotSent(format!("{method} is no method: {error}")))?;
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
-            request.metadata_mut().insert("authorization", token.clone());
+            request
+                .metadata_mut()
+                .insert("authorization", token.clone());
         }
         let mut client = Grpc::new(self.channel.clone());
         let work = async {
             client.ready().await.map_err(|error| not_sent(&error))?;
-            let response = client.unary(request, path, ProstCodec::<Q, A>::default()).await;
-            response.map(tonic::Response::into_inner).map_err(|status| classify_status(&status))
+            let response = client
+                .unary(request, path, ProstCodec::<Q, A>::default())
+                .await;
+            response
+                .map(tonic::Response::into_inner)
+                .map_err(|status| classify_status(&status))
         };
-        let result = self.runtime.block_on(async { timeout(call_timeout, work).await });
-        result.unwrap_or_else(|_| Err(RpcError::NoResponse(format!("no answer within {call_timeout:?}"))))
+        let result = self
+            .runtime
+            .block_on(async { timeout(call_timeout, work).await });
+        result.unwrap_or_else(|_| {
+            Err(RpcError::NoResponse(format!(
+                "no answer within {call_timeout:?}"
+            )))
+        })
     }
 }
 
@@ -139,21 +178,31 @@ async fn dial(
 fn tls_config_with_ca(ca: &Path) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(ca).expect("read CA file") {
-        roots.add(root.expect("roots are PEM")).expect("roots are certificates");
+        roots
+            .add(root.expect("roots are PEM"))
+            .expect("roots are certificates");
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let builder = builder.with_protocol_versions(&[&TLS13]).expect("the provider speaks TLS 1.3");
+    let builder = builder
+        .with_protocol_versions(&[&TLS13])
+        .expect("the provider speaks TLS 1.3");
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     config
 }
 
 fn classify_status(status: &Status) -> RpcError {
-    let metadata = |key| status.metadata().get(key).and_then(|value| value.to_str().ok());
+    let metadata = |key| {
+        status
+            .metadata()
+            .get(key)
+            .and_then(|value| value.to_str().ok())
+    };
     match (metadata("warren-reason"), status.source()) {
-        (Some(reason), _) => {
-            RpcError::Status { reason: reason.to_owned(), message: status.message().to_owned() }
-        }
+        (Some(reason), _) => RpcError::Status {
+            reason: reason.to_owned(),
+            message: status.message().to_owned(),
+        },
         (None, Some(source)) if is_connect_error(source) => not_sent(source),
         (None, _) => RpcError::NoResponse(format!("{status}")),
     }

@@ -66,7 +66,8 @@ pub struct SiteBuilder {
 impl SiteBuilder {
     /// Adds flags for the gateway.
     pub fn gateway_args(mut self, args: &[&str]) -> Self {
-        self.gateway_args.extend(args.iter().map(ToString::to_string));
+        self.gateway_args
+            .extend(args.iter().map(ToString::to_string));
         self
     }
 
@@ -92,7 +93,12 @@ impl SiteBuilder {
         site.add_agent_through(
             &relay,
             "agent-1",
-            &["--tunnels", &tunnels.to_string(), "--config", &path_string(&file)],
+            &[
+                "--tunnels",
+                &tunnels.to_string(),
+                "--config",
+                &path_string(&file),
+            ],
         );
         site.wait_for_members(1);
         site.wait_for_tunnels(&relay, tunnels);
@@ -102,7 +108,10 @@ impl SiteBuilder {
     /// Starts the gateway and creates the group, without agents.
     pub fn start(self) -> Site {
         raise_open_file_limit();
-        let dir = tempfile::Builder::new().prefix("warren-test-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("warren-test-")
+            .tempdir()
+            .expect("a temporary directory");
         let home = dir.path().join("gateway");
         let launch_env = self.gateway_env.unwrap_or_else(local_env);
         let metrics = any_port(&launch_env);
@@ -113,8 +122,16 @@ impl SiteBuilder {
         } else {
             metrics.clone()
         };
-        let mut args: Vec<String> =
-            ["gateway", "--listen", &listen, "--metrics", &metrics, "--data-dir"].map(String::from).to_vec();
+        let mut args: Vec<String> = [
+            "gateway",
+            "--listen",
+            &listen,
+            "--metrics",
+            &metrics,
+            "--data-dir",
+        ]
+        .map(String::from)
+        .to_vec();
         args.push(path_string(&home.join("data")));
         args.extend(self.gateway_args);
         if let Some(yaml) = self.gateway_config {
@@ -128,7 +145,14 @@ impl SiteBuilder {
         args[2] = string_field(&gateway_ready, "listen");
         let gateway_args = args;
         let agents = Vec::new();
-        let site = Site { dir, gateway, gateway_args, gateway_env: launch_env, gateway_ready, agents };
+        let site = Site {
+            dir,
+            gateway,
+            gateway_args,
+            gateway_env: launch_env,
+            gateway_ready,
+            agents,
+        };
         site.run(&["groups", "create", GROUP]).assert_success();
         site
     }
@@ -162,12 +186,18 @@ impl Site {
 
     /// Waits until the first agent has `count` verified tunnels, and the relay has no other connections.
     pub fn wait_for_tunnels(&self, relay: &Relay, count: usize) {
-        eventually(&format!("{count} tunnels through the relay"), Duration::from_secs(40), || {
-            let status = self.run(&["groups", "status", GROUP]).try_json()?;
-            let agent =
-                status["members"].as_array()?.iter().find(|member| member["id"] == self.agents[0].id)?;
-            (agent["tunnels"] == count && relay.connections().len() == count).then_some(())
-        });
+        eventually(
+            &format!("{count} tunnels through the relay"),
+            Duration::from_secs(40),
+            || {
+                let status = self.run(&["groups", "status", GROUP]).try_json()?;
+                let agent = status["members"]
+                    .as_array()?
+                    .iter()
+                    .find(|member| member["id"] == self.agents[0].id)?;
+                (agent["tunnels"] == count && relay.connections().len() == count).then_some(())
+            },
+        );
     }
 
     /// Enrolls and starts an agent, and waits until it is ready.
@@ -186,7 +216,12 @@ impl Site {
     }
 
     /// Like [`Site::add_agent`], for an agent that reaches the gateway only through the relay.
-    pub fn add_agent_through(&mut self, relay: &Relay, name: &str, extra_args: &[&str]) -> &mut AgentProcess {
+    pub fn add_agent_through(
+        &mut self,
+        relay: &Relay,
+        name: &str,
+        extra_args: &[&str],
+    ) -> &mut AgentProcess {
         self.add_agent_at(&relay.url(), &local_env(), name, extra_args)
     }
 
@@ -220,7 +255,15 @@ impl Site {
     ) -> AgentProcess {
         let dir = self.path(name);
         let listen = any_port(launch_env);
-        let base_args = ["agent", "--peer-listen", &listen, "--metrics", &listen, "--name", name];
+        let base_args = [
+            "agent",
+            "--peer-listen",
+            &listen,
+            "--metrics",
+            &listen,
+            "--name",
+            name,
+        ];
         let mut args: Vec<String> = base_args.map(String::from).to_vec();
         args.extend([
             "--data-dir".into(),
@@ -228,20 +271,36 @@ impl Site {
             "--token".into(),
             token.to_owned(),
         ]);
-        args.extend(["--gateway".into(), url.to_owned(), "--ca".into(), self.ca_path()]);
+        args.extend([
+            "--gateway".into(),
+            url.to_owned(),
+            "--ca".into(),
+            self.ca_path(),
+        ]);
         args.extend(extra_args.iter().map(ToString::to_string));
         self.launch_agent_in(launch_env, name, args)
     }
 
     /// Starts an agent with only these arguments and variables, and a ready file.
-    pub fn launch_agent(&self, name: &str, args: Vec<String>, env: &[(&str, String)]) -> AgentProcess {
-        let launch_env =
-            env.iter().fold(local_env(), |launch_env, (key, value)| launch_env.with_env(key, value.clone()));
+    pub fn launch_agent(
+        &self,
+        name: &str,
+        args: Vec<String>,
+        env: &[(&str, String)],
+    ) -> AgentProcess {
+        let launch_env = env.iter().fold(local_env(), |launch_env, (key, value)| {
+            launch_env.with_env(key, value.clone())
+        });
         self.launch_agent_in(&launch_env, name, args)
     }
 
     /// Like [`Self::launch_agent`], in the given launch environment.
-    pub fn launch_agent_in(&self, launch_env: &LaunchEnv, name: &str, args: Vec<String>) -> AgentProcess {
+    pub fn launch_agent_in(
+        &self,
+        launch_env: &LaunchEnv,
+        name: &str,
+        args: Vec<String>,
+    ) -> AgentProcess {
         let dir = self.path(name);
         let process = Process::start(name, &dir, &args, launch_env);
         AgentProcess {
@@ -265,12 +324,23 @@ impl Site {
             let name = file.expect("read agent data directory").file_name();
             // A running agent's temporary files come and go.
             if let Err(error) = fs::copy(from.join(&name), to.join(&name)) {
-                assert_eq!(error.kind(), ErrorKind::NotFound, "failed to copy {}: {error}", name.display());
+                assert_eq!(
+                    error.kind(),
+                    ErrorKind::NotFound,
+                    "failed to copy {}: {error}",
+                    name.display()
+                );
             }
         }
         let from = path_string(&from);
         let to = path_string(&to);
-        let args = agent.args.iter().map(|arg| if *arg == from { to.clone() } else { arg.clone() });
+        let args = agent.args.iter().map(|arg| {
+            if *arg == from {
+                to.clone()
+            } else {
+                arg.clone()
+            }
+        });
         let mut copy = self.launch_agent_in(&agent.launch_env, directory, args.collect());
         copy.id = agent.id.clone();
         copy
@@ -295,15 +365,36 @@ impl Site {
     }
 
     /// Like [`Site::create_resource`], with more flags.
-    pub fn create_resource_with(&self, name: &str, target: impl ToString, extra_args: &[&str]) -> SocketAddr {
+    pub fn create_resource_with(
+        &self,
+        name: &str,
+        target: impl ToString,
+        extra_args: &[&str],
+    ) -> SocketAddr {
         let target = target.to_string();
         let listen = any_port(&self.gateway_env);
-        let create =
-            ["resources", "create", name, "--group", GROUP, "--target", &target, "--listen", &listen];
-        let needs_choice = !self.gateway_env.address.is_loopback() && !extra_args.contains(&"--callers");
-        let access: &[&str] = if needs_choice { &["--callers", "open"] } else { &[] };
+        let create = [
+            "resources",
+            "create",
+            name,
+            "--group",
+            GROUP,
+            "--target",
+            &target,
+            "--listen",
+            &listen,
+        ];
+        let needs_choice =
+            !self.gateway_env.address.is_loopback() && !extra_args.contains(&"--callers");
+        let access: &[&str] = if needs_choice {
+            &["--callers", "open"]
+        } else {
+            &[]
+        };
         let output = self.run_json(&[&create, extra_args, access].concat());
-        string_field(&output, "listen").parse().expect("a listener has an address")
+        string_field(&output, "listen")
+            .parse()
+            .expect("a listener has an address")
     }
 
     /// `groups status` of the site's group.
@@ -314,23 +405,43 @@ impl Site {
     /// The member in `groups status`, or null.
     pub fn member(&self, id: &str) -> Value {
         let status = self.status();
-        let member = status["members"].as_array().and_then(|all| all.iter().find(|one| one["id"] == id));
+        let member = status["members"]
+            .as_array()
+            .and_then(|all| all.iter().find(|one| one["id"] == id));
         member.cloned().unwrap_or_default()
     }
 
     /// Returns the member's status, or an empty string if the group has no such member.
     pub fn member_status(&self, id: &str) -> String {
-        self.member(id)["status"].as_str().unwrap_or_default().to_owned()
+        self.member(id)["status"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     /// The gateway's records of a resource's sessions, open and ended, newest first. Omits `port_closed` records, which
     /// are not sessions and can appear whenever a resource is briefly unreachable.
     pub fn sessions(&self, resource: &str) -> Vec<Value> {
-        let list =
-            ["sessions", "list", "--group", GROUP, "--resource", resource, "--all", "--limit", "10000"];
+        let list = [
+            "sessions",
+            "list",
+            "--group",
+            GROUP,
+            "--resource",
+            resource,
+            "--all",
+            "--limit",
+            "10000",
+        ];
         let listed = self.run_json(&list);
-        let records = listed.as_array().unwrap_or_else(|| panic!("no list: {listed}"));
-        records.iter().filter(|record| record["outcome"] != "port_closed").cloned().collect()
+        let records = listed
+            .as_array()
+            .unwrap_or_else(|| panic!("no list: {listed}"));
+        records
+            .iter()
+            .filter(|record| record["outcome"] != "port_closed")
+            .cloned()
+            .collect()
     }
 
     /// Counts the resource's sessions by agent ID.
@@ -346,22 +457,28 @@ impl Site {
 
     /// Waits until the group shows `count` active members that are all voters and know the same revision.
     pub fn wait_for_members(&self, count: usize) {
-        eventually(&format!("{count} active members"), Duration::from_secs(60), || {
-            let status = self.run(&["groups", "status", GROUP]).try_json()?;
-            let members = status["members"].as_array()?;
-            let is_ready = |member: &&Value| {
-                member["status"] == "active"
-                    && (member["role"] == "voter" || member["role"] == "leader")
-                    && member["revision"] == status["revision"]
-            };
-            (members.iter().filter(is_ready).count() == count).then_some(())
-        });
+        eventually(
+            &format!("{count} active members"),
+            Duration::from_secs(60),
+            || {
+                let status = self.run(&["groups", "status", GROUP]).try_json()?;
+                let members = status["members"].as_array()?;
+                let is_ready = |member: &&Value| {
+                    member["status"] == "active"
+                        && (member["role"] == "voter" || member["role"] == "leader")
+                        && member["revision"] == status["revision"]
+                };
+                (members.iter().filter(is_ready).count() == count).then_some(())
+            },
+        );
     }
 
     /// The index of the agent that leads the group.
     pub fn leader_index(&self) -> usize {
         let (leader, _) = eventually("the group has a leader", Duration::from_secs(20), || {
-            let leader = self.run(&["groups", "status", GROUP]).try_json()?["leader"].as_str()?.to_owned();
+            let leader = self.run(&["groups", "status", GROUP]).try_json()?["leader"]
+                .as_str()?
+                .to_owned();
             self.agents.iter().position(|agent| agent.id == leader)
         });
         leader
@@ -385,8 +502,12 @@ impl Site {
     }
 
     pub fn restart_gateway(&mut self) {
-        self.gateway =
-            Process::start("gateway", &self.path("gateway"), &self.gateway_args, &self.gateway_env);
+        self.gateway = Process::start(
+            "gateway",
+            &self.path("gateway"),
+            &self.gateway_args,
+            &self.gateway_env,
+        );
         self.gateway_ready = self.gateway.wait_ready();
     }
 
@@ -406,7 +527,12 @@ impl Site {
     }
 
     fn run_with_output(&self, args: &[&str], env: &[(&str, &str)], format: &str) -> CliOutput {
-        let output = self.cli().envs(env.iter().copied()).args(args).args(["--output", format]).output();
+        let output = self
+            .cli()
+            .envs(env.iter().copied())
+            .args(args)
+            .args(["--output", format])
+            .output();
         CliOutput::from(output.expect("the binary runs"))
     }
 
@@ -416,7 +542,10 @@ impl Site {
         command
             .env("WARREN_API", self.url())
             .env("WARREN_CA", self.ca_path())
-            .env("WARREN_TOKEN", format!("@{}", string_field(&self.gateway_ready, "token")))
+            .env(
+                "WARREN_TOKEN",
+                format!("@{}", string_field(&self.gateway_ready, "token")),
+            )
             .env_remove("XDG_CONFIG_HOME")
             .env("HOME", self.dir.path());
         command
@@ -426,8 +555,10 @@ impl Site {
     pub fn site_key(&self) -> String {
         let path = self.path("site.key");
         if !path.exists() {
-            fs::write(&path, warren_identity::SiteKey::generate().as_bytes()).expect("the key is written");
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the key is restricted");
+            fs::write(&path, warren_identity::SiteKey::generate().as_bytes())
+                .expect("the key is written");
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+                .expect("the key is restricted");
         }
         path.display().to_string()
     }
@@ -437,28 +568,43 @@ impl Site {
         let file = self.path("secret-value").display().to_string();
         let key = self.site_key();
         fs::write(&file, value).expect("the value is written");
-        let set = ["secrets", "set", name, "--group", GROUP, "--from-file", &file, "--site-key", &key];
+        let set = [
+            "secrets",
+            "set",
+            name,
+            "--group",
+            GROUP,
+            "--from-file",
+            &file,
+            "--site-key",
+            &key,
+        ];
         self.run(&[&set[..], policy].concat())
     }
 
     /// Runs the CLI, which must succeed, and reads its JSON.
     pub fn run_json(&self, args: &[&str]) -> Value {
         let output = self.run(args).assert_success();
-        output.try_json().unwrap_or_else(|| panic!("{args:?} printed no JSON: {output:?}"))
+        output
+            .try_json()
+            .unwrap_or_else(|| panic!("{args:?} printed no JSON: {output:?}"))
     }
 
     /// The admin API without the CLI, for tests with many calls.
     pub fn admin_client(&self) -> RpcClient {
         let token = self.admin_token();
         let url = self.url();
-        let name = url.trim_start_matches("https://").rsplit_once(':').map_or(&*url, |(host, _)| host);
+        let name = url
+            .trim_start_matches("https://")
+            .rsplit_once(':')
+            .map_or(&*url, |(host, _)| host);
         RpcClient::to_gateway(self.listen_addr(), name, Path::new(&self.ca_path()), &token)
     }
 
     /// The first admin's bearer token.
     pub fn admin_token(&self) -> String {
-        let token =
-            fs::read_to_string(string_field(&self.gateway_ready, "token")).expect("the first admin's token");
+        let token = fs::read_to_string(string_field(&self.gateway_ready, "token"))
+            .expect("the first admin's token");
         token.trim().to_owned()
     }
 
@@ -472,7 +618,9 @@ impl Site {
 
     /// The address of the gateway's main port.
     pub fn listen_addr(&self) -> SocketAddr {
-        string_field(&self.gateway_ready, "listen").parse().expect("the gateway has an address")
+        string_field(&self.gateway_ready, "listen")
+            .parse()
+            .expect("the gateway has an address")
     }
 
     /// Returns the path of `name` in the site's temporary directory.
@@ -503,7 +651,11 @@ impl AgentProcess {
 impl CliOutput {
     /// Panics unless the command succeeded.
     pub fn assert_success(self) -> Self {
-        assert_eq!(self.code, 0, "the command failed: {}{}", self.stdout, self.stderr);
+        assert_eq!(
+            self.code, 0,
+            "the command failed: {}{}",
+            self.stdout, self.stderr
+        );
         self
     }
 
@@ -533,7 +685,10 @@ impl Drop for Site {
     fn drop(&mut self) {
         if thread::panicking() {
             self.dir.disable_cleanup(true);
-            #[expect(clippy::print_stderr, reason = "tells the developer where the logs are")]
+            #[expect(
+                clippy::print_stderr,
+                reason = "tells the developer where the logs are"
+            )]
             {
                 eprintln!("logs are kept in {}", self.dir.path().display());
             }
@@ -551,7 +706,10 @@ fn raise_open_file_limit() {
 
 /// Returns the launch environment that matches this thread's network namespace.
 fn local_env() -> LaunchEnv {
-    LaunchEnv { address: netns::local_ip(), ..LaunchEnv::default() }
+    LaunchEnv {
+        address: netns::local_ip(),
+        ..LaunchEnv::default()
+    }
 }
 
 /// Returns a listen address with port 0.
@@ -561,7 +719,10 @@ fn any_port(launch_env: &LaunchEnv) -> String {
 
 /// A text field of a JSON object. Panics if it is missing.
 fn string_field(value: &Value, name: &str) -> String {
-    value[name].as_str().unwrap_or_else(|| panic!("no text `{name}` in {value}")).to_owned()
+    value[name]
+        .as_str()
+        .unwrap_or_else(|| panic!("no text `{name}` in {value}"))
+        .to_owned()
 }
 
 fn path_string(path: &Path) -> String {

@@ -43,7 +43,10 @@ pub fn echo() -> SocketAddr {
 
 /// Like [`echo`], at a given free address.
 pub fn echo_at(address: SocketAddr) -> SocketAddr {
-    serve_at(TcpListener::bind(address).expect("the address is free"), echo_connection);
+    serve_at(
+        TcpListener::bind(address).expect("the address is free"),
+        echo_connection,
+    );
     address
 }
 
@@ -61,13 +64,18 @@ pub struct CountingEcho {
 }
 
 impl CountingEcho {
-    #[expect(clippy::new_without_default, reason = "it binds a port and starts a thread")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "it binds a port and starts a thread"
+    )]
     pub fn new() -> Self {
         let open = Arc::new(AtomicUsize::new(0));
         let count = open.clone();
         let address = serve(move |mut socket| {
             count.fetch_add(1, SeqCst);
-            let copied = socket.try_clone().and_then(|mut reader| io::copy(&mut reader, &mut socket));
+            let copied = socket
+                .try_clone()
+                .and_then(|mut reader| io::copy(&mut reader, &mut socket));
             count.fetch_sub(1, SeqCst);
             copied.map(drop)
         });
@@ -97,7 +105,10 @@ pub fn recorder(received: Arc<Mutex<Vec<u8>>>) -> SocketAddr {
     serve(move |mut socket| {
         let mut buffer = [0; 1024];
         while let length @ 1.. = uninterrupted(|| socket.read(&mut buffer))? {
-            received.lock().expect("no thread has panicked").extend_from_slice(&buffer[..length]);
+            received
+                .lock()
+                .expect("no thread has panicked")
+                .extend_from_slice(&buffer[..length]);
             socket.write_all(&buffer[..length])?;
         }
         Ok(())
@@ -148,7 +159,10 @@ impl DeferredEcho {
     #[expect(clippy::new_without_default, reason = "it binds a port")]
     pub fn new() -> Self {
         let socket = socket().expect("a socket");
-        Self { address: bind(&socket), socket }
+        Self {
+            address: bind(&socket),
+            socket,
+        }
     }
 
     pub fn start(self) {
@@ -159,13 +173,20 @@ impl DeferredEcho {
 
 /// A TCP socket that later child processes do not inherit, because they would keep it open.
 pub(crate) fn socket() -> rustix::io::Result<OwnedFd> {
-    net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+    net::socket_with(
+        AddressFamily::INET,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )
 }
 
 /// Serves every connection on a new thread until the process ends.
 pub fn serve(handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind((netns::local_ip(), 0)).expect("a free port");
-    let address = listener.local_addr().expect("a bound listener has an address");
+    let address = listener
+        .local_addr()
+        .expect("a bound listener has an address");
     serve_at(listener, handle);
     address
 }

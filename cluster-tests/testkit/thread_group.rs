@@ -34,7 +34,10 @@ impl StopFlag {
 
 impl<T> Default for ThreadGroup<T> {
     fn default() -> Self {
-        Self { stop: StopFlag::default(), threads: Vec::new() }
+        Self {
+            stop: StopFlag::default(),
+            threads: Vec::new(),
+        }
     }
 }
 
@@ -47,7 +50,10 @@ impl<T: Send + 'static> ThreadGroup<T> {
 
     /// Returns the number of threads that are still running.
     pub fn running_count(&self) -> usize {
-        self.threads.iter().filter(|thread| !thread.is_finished()).count()
+        self.threads
+            .iter()
+            .filter(|thread| !thread.is_finished())
+            .count()
     }
 
     /// Sets the stop flag and joins all threads. Returns their results in spawn order.
@@ -58,7 +64,10 @@ impl<T: Send + 'static> ThreadGroup<T> {
 
     /// Joins all threads without setting the stop flag.
     pub fn join(mut self) -> Vec<thread::Result<T>> {
-        std::mem::take(&mut self.threads).into_iter().map(thread::JoinHandle::join).collect()
+        std::mem::take(&mut self.threads)
+            .into_iter()
+            .map(thread::JoinHandle::join)
+            .collect()
     }
 }
 
@@ -90,10 +99,17 @@ mod tests {
                 }
                 drop(alive);
             });
-            assert_eq!(group.running_count(), 0, "deliberate panic: the thread is still running");
+            assert_eq!(
+                group.running_count(),
+                0,
+                "deliberate panic: the thread is still running"
+            );
         });
         assert!(panicked.is_err());
-        assert_eq!(ended.recv_timeout(Duration::from_secs(10)), Err(RecvTimeoutError::Disconnected));
+        assert_eq!(
+            ended.recv_timeout(Duration::from_secs(10)),
+            Err(RecvTimeoutError::Disconnected)
+        );
     }
 
     #[test]
@@ -102,7 +118,11 @@ mod tests {
         for number in 0..3 {
             group.spawn(move |_| number);
         }
-        let results: Vec<_> = group.stop_and_join().into_iter().map(Result::unwrap).collect();
+        let results: Vec<_> = group
+            .stop_and_join()
+            .into_iter()
+            .map(Result::unwrap)
+            .collect();
         assert_eq!(results, [0, 1, 2]);
     }
 }

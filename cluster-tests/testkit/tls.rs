@@ -2,7 +2,9 @@
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::aws_lc_rs, version::TLS13};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::aws_lc_rs, version::TLS13,
+};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
 
 use crate::caller;
@@ -21,17 +23,22 @@ pub struct AgentCredentials {
 
 impl AgentCredentials {
     pub fn load(data_dir: &Path) -> Self {
-        let chain =
-            CertificateDer::pem_file_iter(data_dir.join("agent.crt")).expect("read agent credentials");
+        let chain = CertificateDer::pem_file_iter(data_dir.join("agent.crt"))
+            .expect("read agent credentials");
         let mut roots = RootCertStore::empty();
-        for root in
-            CertificateDer::pem_file_iter(data_dir.join("ca-bundle.pem")).expect("read agent credentials")
+        for root in CertificateDer::pem_file_iter(data_dir.join("ca-bundle.pem"))
+            .expect("read agent credentials")
         {
-            roots.add(root.expect("roots are PEM")).expect("roots are certificates");
+            roots
+                .add(root.expect("roots are PEM"))
+                .expect("roots are certificates");
         }
         Self {
-            key: PrivateKeyDer::from_pem_file(data_dir.join("agent.key")).expect("read agent credentials"),
-            chain: chain.collect::<Result<_, _>>().expect("the certificate is PEM"),
+            key: PrivateKeyDer::from_pem_file(data_dir.join("agent.key"))
+                .expect("read agent credentials"),
+            chain: chain
+                .collect::<Result<_, _>>()
+                .expect("the certificate is PEM"),
             roots,
         }
     }
@@ -44,7 +51,8 @@ impl AgentCredentials {
     pub fn connect(&self, address: SocketAddr, name: &str, alpn: &str) -> io::Result<TlsStream> {
         let config = self.client_config(alpn)?;
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let mut connection = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
+        let mut connection =
+            ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
         let mut socket = caller::connect(address)?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
         while connection.is_handshaking() {
@@ -59,12 +67,13 @@ impl AgentCredentials {
     ///
     /// Fails if rustls rejects the key or certificate.
     pub fn client_config(&self, alpn: &str) -> io::Result<ClientConfig> {
-        let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-            .with_protocol_versions(&[&TLS13])
-            .map_err(io::Error::other)?
-            .with_root_certificates(self.roots.clone())
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(io::Error::other)?;
+        let mut config =
+            ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+                .with_protocol_versions(&[&TLS13])
+                .map_err(io::Error::other)?
+                .with_root_certificates(self.roots.clone())
+                .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+                .map_err(io::Error::other)?;
         config.alpn_protocols = vec![alpn.as_bytes().to_vec()];
         Ok(config)
     }

@@ -101,9 +101,15 @@ impl RawTunnel {
             header.extend(byte);
         }
         if !header.starts_with(b"HTTP/1.1 101 ") {
-            return Err(io::Error::other(String::from_utf8_lossy(&header).into_owned()));
+            return Err(io::Error::other(
+                String::from_utf8_lossy(&header).into_owned(),
+            ));
         }
-        Ok(Self { stream, websocket_buffer: Vec::new(), frame_buffer: Vec::new() })
+        Ok(Self {
+            stream,
+            websocket_buffer: Vec::new(),
+            frame_buffer: Vec::new(),
+        })
     }
 
     /// Establishes a verified tunnel: sends the hello and serves the gateway's echo session.
@@ -111,7 +117,11 @@ impl RawTunnel {
     /// # Errors
     ///
     /// Fails on an I/O error, or if the gateway rejects or closes the tunnel.
-    pub fn connect(gateway: SocketAddr, credentials: &AgentCredentials, hello: Hello) -> io::Result<Self> {
+    pub fn connect(
+        gateway: SocketAddr,
+        credentials: &AgentCredentials,
+        hello: Hello,
+    ) -> io::Result<Self> {
         let mut tunnel = Self::upgrade(gateway, credentials)?;
         tunnel.send(&hello.encode())?;
         loop {
@@ -199,7 +209,11 @@ impl RawTunnel {
     fn respond_to(&mut self, received: &Frame) -> io::Result<()> {
         let (kind, response) = match received.kind {
             OPEN => {
-                let result = if received.payload[0] == ECHO { RESULT_OK } else { RESULT_UNKNOWN };
+                let result = if received.payload[0] == ECHO {
+                    RESULT_OK
+                } else {
+                    RESULT_UNKNOWN
+                };
                 let mut ack = vec![result];
                 ack.extend(WINDOW.to_be_bytes());
                 ack.extend([0, 0]);
@@ -207,7 +221,11 @@ impl RawTunnel {
             }
             DATA | FIN => (received.kind, received.payload.clone()),
             PING => (PONG, received.payload.clone()),
-            CLOSE => return Err(io::Error::other(format!("closed by the gateway: {received:?}"))),
+            CLOSE => {
+                return Err(io::Error::other(format!(
+                    "closed by the gateway: {received:?}"
+                )));
+            }
             _ => return Ok(()),
         };
         self.send(&encode_frame(kind, received.session, &response))
@@ -254,8 +272,16 @@ impl RawTunnel {
         let kind = header[0];
         let frame_len = HEADER_LEN + length;
         (self.frame_buffer.len() >= frame_len).then(|| {
-            let payload = self.frame_buffer.drain(..frame_len).skip(HEADER_LEN).collect();
-            Frame { kind, session, payload }
+            let payload = self
+                .frame_buffer
+                .drain(..frame_len)
+                .skip(HEADER_LEN)
+                .collect();
+            Frame {
+                kind,
+                session,
+                payload,
+            }
         })
     }
 }

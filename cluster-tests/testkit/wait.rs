@@ -21,7 +21,10 @@ pub fn eventually<T>(
 }
 
 /// Like [`eventually`], but returns `None` on timeout.
-pub fn poll_until<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<(T, Duration)> {
+pub fn poll_until<T>(
+    timeout: Duration,
+    mut probe: impl FnMut() -> Option<T>,
+) -> Option<(T, Duration)> {
     let start = Instant::now();
     loop {
         let probed_at = Instant::now();
@@ -40,7 +43,11 @@ pub fn assert_holds(description: &str, duration: Duration, mut probe: impl FnMut
     let start = Instant::now();
     while start.elapsed() < duration {
         let probed_at = Instant::now();
-        assert!(probe(), "did not hold for {duration:?} (failed after {:?}): {description}", start.elapsed());
+        assert!(
+            probe(),
+            "did not hold for {duration:?} (failed after {:?}): {description}",
+            start.elapsed()
+        );
         sleep_poll_interval(start.elapsed(), probed_at.elapsed());
     }
 }
@@ -67,11 +74,18 @@ pub fn sleep_until(due: Instant) {
 /// Most probes start a process. Polling slows down if they are slow, and as a wait goes on, to leave the CPU to the
 /// processes under test.
 fn sleep_poll_interval(waited: Duration, probe_time: Duration) {
-    let interval = if is_measuring() { Duration::ZERO } else { (waited / 4).max(2 * probe_time) };
+    let interval = if is_measuring() {
+        Duration::ZERO
+    } else {
+        (waited / 4).max(2 * probe_time)
+    };
     sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
 }
 
-#[expect(clippy::disallowed_methods, reason = "the blocking harness sleeps between polls")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the blocking harness sleeps between polls"
+)]
 fn sleep(duration: Duration) {
     thread::sleep(duration);
 }

@@ -72,12 +72,16 @@ impl MessageScanner {
                 };
                 bytes = rest;
             }
-            let Some((byte, rest)) = bytes.split_first() else { return Some(()) };
+            let Some((byte, rest)) = bytes.split_first() else {
+                return Some(());
+            };
             bytes = rest;
             self.head[self.head_len] = *byte;
             self.head_len += 1;
             let head = &self.head[..self.head_len];
-            let Some(header) = head.first_chunk() else { continue };
+            let Some(header) = head.first_chunk() else {
+                continue;
+            };
             let len = message_len(header)?;
             if head.len() == len.min(HEAD_LEN) {
                 on_message(head)?;
@@ -113,13 +117,20 @@ pub(crate) mod testing {
                 // Large packets would take too long in small chunks.
                 let chunk_len = chunk_len.max(bytes.len() / 1_000);
                 for (index, chunk) in bytes.chunks(chunk_len).enumerate() {
-                    assert!(index == 0 || tracker.activity() == Activity::Busy, "within step {number}");
+                    assert!(
+                        index == 0 || tracker.activity() == Activity::Busy,
+                        "within step {number}"
+                    );
                     match step {
                         Step::Client(..) => tracker.observe_client(chunk),
                         Step::Server(..) => tracker.observe_server(chunk),
                     }
                 }
-                assert_eq!(tracker.activity(), *expected, "step {number}, chunks of {chunk_len}");
+                assert_eq!(
+                    tracker.activity(),
+                    *expected,
+                    "step {number}, chunks of {chunk_len}"
+                );
             }
         }
     }

@@ -91,7 +91,11 @@ pub trait Backend: Debug + Send + Sync {
     /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts
     /// as healthy. If the agent [requires a writable server](BackendContext::requires_writable), every error
     /// counts, and a read-only server is [`LoginError::NotWritable`].
-    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError>;
+    async fn probe(
+        &self,
+        socket: TcpStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<(), LoginError>;
 }
 
 /// What the agent offers a backend. There is one per login.
@@ -140,7 +144,10 @@ pub trait BackendContext: Send + Sync {
     /// # Errors
     ///
     /// Fails if there is no other password to try, or the connection fails.
-    async fn reconnect_after_rejection(&mut self, error: ServerError) -> Result<TcpStream, LoginError>;
+    async fn reconnect_after_rejection(
+        &mut self,
+        error: ServerError,
+    ) -> Result<TcpStream, LoginError>;
 
     /// Stores the server's greeting, which gateways send to clients that have not authenticated yet.
     fn record_greeting(&self, greeting: Bytes);
@@ -164,13 +171,21 @@ pub trait PendingLogin: Debug + Send {
 /// Resets an accepted session whose [`PendingLogin`] has failed, with what would otherwise have been the
 /// response to the open request.
 pub fn abort_login(session: &SessionStream, result: OpenResult, cause: &str) {
-    session.reset(ResetReason::TargetReset, &format!("{}: {cause}", result.as_str()));
+    session.reset(
+        ResetReason::TargetReset,
+        &format!("{}: {cause}", result.as_str()),
+    );
 }
 
 /// Returns the result and the cause if `reset` comes from [`abort_login`].
 pub fn parse_aborted_login(reset: &SessionError) -> Option<(OpenResult, &str)> {
-    let (code, cause) = reset.detail.split_once(": ").filter(|_| reset.reason == ResetReason::TargetReset)?;
-    let mut failures = OpenResult::ALL.iter().filter(|result| **result != OpenResult::Ok);
+    let (code, cause) = reset
+        .detail
+        .split_once(": ")
+        .filter(|_| reset.reason == ResetReason::TargetReset)?;
+    let mut failures = OpenResult::ALL
+        .iter()
+        .filter(|result| **result != OpenResult::Ok);
     Some((*failures.find(|result| result.as_str() == code)?, cause))
 }
 
@@ -178,7 +193,10 @@ pub fn parse_aborted_login(reset: &SessionError) -> Option<(OpenResult, &str)> {
 #[derive(Debug)]
 pub enum LoginOutcome {
     /// The client receives `response`, and then whatever the server sends on `stream`.
-    LoggedIn { stream: ProxyStream, response: Bytes },
+    LoggedIn {
+        stream: ProxyStream,
+        response: Bytes,
+    },
     /// The agent accepts the session and then completes the login.
     Pending(Box<dyn PendingLogin>),
     /// The request is complete and has no response, like a query cancellation.
@@ -197,6 +215,10 @@ pub struct TlsSettings {
 impl TlsSettings {
     /// Converts a failed handshake. If TLS is optional, the error says how to connect without it.
     pub(crate) fn explain_failure(&self, error: TargetTlsError) -> LoginError {
-        if self.required { LoginError::Tls(error) } else { LoginError::OptionalTls(error) }
+        if self.required {
+            LoginError::Tls(error)
+        } else {
+            LoginError::OptionalTls(error)
+        }
     }
 }

@@ -45,21 +45,35 @@ pub async fn reject_client<S: ByteStream + 'static>(
     rejection: &Rejection,
 ) -> Option<S> {
     let mut client = BufReader::new(client);
-    let time_limit = if protocol.is_some() { AUTHENTICATION_TIMEOUT } else { DETECTION_TIMEOUT };
+    let time_limit = if protocol.is_some() {
+        AUTHENTICATION_TIMEOUT
+    } else {
+        DETECTION_TIMEOUT
+    };
     let prepare = async {
         let protocol = match protocol {
             Some(protocol) => protocol,
             None if target_port == MYSQL_PORT => Protocol::Login(LoginProtocol::Mysql),
-            None => {
-                guess_protocol(*timeout(FIRST_BYTE_TIMEOUT, client.fill_buf()).await.ok()?.ok()?.first()?)?
-            }
+            None => guess_protocol(
+                *timeout(FIRST_BYTE_TIMEOUT, client.fill_buf())
+                    .await
+                    .ok()?
+                    .ok()?
+                    .first()?,
+            )?,
         };
         match protocol {
-            Protocol::Login(login) => frontend_for(login).prepare_rejection(&mut client, rejection).await,
+            Protocol::Login(login) => {
+                frontend_for(login)
+                    .prepare_rejection(&mut client, rejection)
+                    .await
+            }
             Protocol::Http => prepare_http_rejection(&mut client, rejection).await,
         }
     };
-    let Ok(Some(encoded)) = timeout(time_limit, prepare).await else { return Some(client.into_inner()) };
+    let Ok(Some(encoded)) = timeout(time_limit, prepare).await else {
+        return Some(client.into_inner());
+    };
     send_rejection(&mut client, &encoded).await;
     None
 }
@@ -104,7 +118,11 @@ async fn prepare_http_rejection(
         return None;
     }
     let mut line = Vec::new();
-    client.take(MAX_REQUEST_LINE_LEN).read_until(b'\n', &mut line).await.ok()?;
+    client
+        .take(MAX_REQUEST_LINE_LEN)
+        .read_until(b'\n', &mut line)
+        .await
+        .ok()?;
     let line = line.trim_ascii_end();
     if line == b"PRI * HTTP/2.0" {
         // Empty SETTINGS, then GOAWAY with no streams processed, REFUSED_STREAM and debug data (RFC 9113,
@@ -120,8 +138,19 @@ async fn prepare_http_rejection(
 
 /// Returns the message as one line of printable ASCII.
 fn phrase(rejection: &Rejection) -> String {
-    let printable = |character: char| if character.is_ascii_graphic() { character } else { ' ' };
-    rejection.message.chars().take(MAX_PHRASE_LEN).map(printable).collect()
+    let printable = |character: char| {
+        if character.is_ascii_graphic() {
+            character
+        } else {
+            ' '
+        }
+    };
+    rejection
+        .message
+        .chars()
+        .take(MAX_PHRASE_LEN)
+        .map(printable)
+        .collect()
 }
 
 #[cfg(test)]
@@ -133,11 +162,31 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_of_a_tcp_resource_gets_an_error_only_in_a_recognized_protocol() {
         let cases: [(&str, u16, &[u8], &[u8]); 11] = [
-            ("PostgreSQL", 1, b"\0\0\0\x08\x04\xd2\x16\x30\0\0\0\x10\0\x03\0\0user\0a\0\0", b"NE"),
+            (
+                "PostgreSQL",
+                1,
+                b"\0\0\0\x08\x04\xd2\x16\x30\0\0\0\x10\0\x03\0\0user\0a\0\0",
+                b"NE",
+            ),
             ("MySQL", 3306, b"", b"\x0c\0\0\0\xff"),
-            ("LDAP", 1, b"\x30\x0c\x02\x01\x01\x60\x07\x02\x01\x03\x04\0\x80\0", b"\x30"),
-            ("HTTP/1.1", 1, b"GET / HTTP/1.1\r\n\r\n", b"HTTP/1.1 403 no  token\r\n"),
-            ("HTTP/2", 1, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"\0\0\0\x04\0\0\0\0\0\0\0\x11\x07"),
+            (
+                "LDAP",
+                1,
+                b"\x30\x0c\x02\x01\x01\x60\x07\x02\x01\x03\x04\0\x80\0",
+                b"\x30",
+            ),
+            (
+                "HTTP/1.1",
+                1,
+                b"GET / HTTP/1.1\r\n\r\n",
+                b"HTTP/1.1 403 no  token\r\n",
+            ),
+            (
+                "HTTP/2",
+                1,
+                b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+                b"\0\0\0\x04\0\0\0\0\0\0\0\x11\x07",
+            ),
             ("silence", 1, b"", b""),
             ("TLS", 1, b"\x16\x03\x01\0\x05hello", b""),
             ("SSH", 1, b"SSH-2.0-client\r\n", b""),
@@ -149,7 +198,9 @@ mod tests {
             let (mut client, server) = duplex(4_096);
             client.write_all(request).await.unwrap();
             let rejection = Rejection::new(RejectionKind::Forbidden, "no\r\ntoken");
-            let was_sent = reject_client(server, None, port, &rejection).await.is_none();
+            let was_sent = reject_client(server, None, port, &rejection)
+                .await
+                .is_none();
             let mut received = Vec::new();
             client.read_to_end(&mut received).await.unwrap();
             let text = String::from_utf8_lossy(&received);

@@ -97,7 +97,11 @@ pub trait Frontend: Debug + Send + Sync {
     ///
     /// Returns `None` if the client does not speak this protocol. `warren connect` uses this when it cannot
     /// open a session, and sets the timeout.
-    async fn prepare_rejection(&self, client: &mut DynStream, rejection: &Rejection) -> Option<Bytes>;
+    async fn prepare_rejection(
+        &self,
+        client: &mut DynStream,
+        rejection: &Rejection,
+    ) -> Option<Bytes>;
 }
 
 /// What the gateway offers a frontend before the client has authenticated. There is one per connection.
@@ -166,7 +170,12 @@ pub trait AgentSession: Debug + Send {
     /// Maps `alias` to the server's `connection_id` until this session ends. The returned resolver finds the
     /// aliases of this caller's sessions to this resource and `server` on any gateway, and no others. `server`
     /// tells the resource's targets apart, each of which numbers its connections independently.
-    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32, server: u64) -> AliasResolver;
+    fn register_connection_id_alias(
+        &mut self,
+        alias: u32,
+        connection_id: u32,
+        server: u64,
+    ) -> AliasResolver;
 
     /// Lets the gateway close the session between two transactions. `tracker` sees all bytes that are copied
     /// after the handshake.
@@ -217,7 +226,10 @@ pub struct Established {
 pub enum ClientCredential<'a> {
     Missing,
     Token(&'a str),
-    Proof { caller: &'a str, proof: &'a dyn TokenProof },
+    Proof {
+        caller: &'a str,
+        proof: &'a dyn TokenProof,
+    },
 }
 
 /// Fields of a login that can name its resource. Each may be empty.
@@ -257,5 +269,9 @@ pub async fn send_rejection(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), 
 /// bytes resets it, and the client would lose the last message.
 pub(crate) async fn close_gracefully(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     let _ = stream.shutdown().await;
-    let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(stream, &mut tokio::io::sink())).await;
+    let _ = timeout(
+        LINGER_TIMEOUT,
+        tokio::io::copy(stream, &mut tokio::io::sink()),
+    )
+    .await;
 }

@@ -32,7 +32,8 @@ pub use auth_header_token::parse_token;
 pub use browser_policy::{BrowserPolicy, BrowserRefusal, CredentialKind, sandbox_response};
 pub use cookie_isolation::CookieScope;
 pub use credentialed_request::{
-    PreparedRequest, UnsafeRequest, UpstreamRoute, is_reserved_header, sanitize_credentialed_request,
+    PreparedRequest, UnsafeRequest, UpstreamRoute, is_reserved_header,
+    sanitize_credentialed_request,
 };
 pub use expect_continue::{DeferredBody, defer_body_until_continue, expects_continue};
 pub use origin_rewrite::{Origin, OriginRewriter};
@@ -62,7 +63,9 @@ pub fn is_service_failure(status: StatusCode) -> bool {
 /// Returns the status for a session that did not reach its target (RFC 9110, section 15.6).
 pub const fn status_for_open_result(result: OpenResult) -> StatusCode {
     match result {
-        OpenResult::Busy | OpenResult::Draining | OpenResult::MaxSessions => StatusCode::SERVICE_UNAVAILABLE,
+        OpenResult::Busy | OpenResult::Draining | OpenResult::MaxSessions => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
         OpenResult::Timeout => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::BAD_GATEWAY,
     }
@@ -71,7 +74,10 @@ pub const fn status_for_open_result(result: OpenResult) -> StatusCode {
 /// Returns an error message as a header value. Anything but printable ASCII becomes `?`.
 pub fn error_header_value(message: &str) -> HeaderValue {
     let printable = message.replace(|character: char| !matches!(character, ' '..='~'), "?");
-    printable.trim().parse().unwrap_or(HeaderValue::from_static(""))
+    printable
+        .trim()
+        .parse()
+        .unwrap_or(HeaderValue::from_static(""))
 }
 
 /// The session preface, which tells the agent how to send the request that follows.
@@ -85,14 +91,19 @@ pub struct HttpPreface {
 
 impl HttpPreface {
     pub fn to_bytes(self) -> [u8; 3] {
-        [b'H', if self.is_http2 { b'2' } else { b'1' }, if self.may_retry { b'r' } else { b'-' }]
+        [
+            b'H',
+            if self.is_http2 { b'2' } else { b'1' },
+            if self.may_retry { b'r' } else { b'-' },
+        ]
     }
 
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         match bytes {
-            [b'H', version @ (b'1' | b'2'), repeat @ (b'r' | b'-')] => {
-                Some(Self { is_http2: *version == b'2', may_retry: *repeat == b'r' })
-            }
+            [b'H', version @ (b'1' | b'2'), repeat @ (b'r' | b'-')] => Some(Self {
+                is_http2: *version == b'2',
+                may_retry: *repeat == b'r',
+            }),
             _ => None,
         }
     }
@@ -101,7 +112,13 @@ impl HttpPreface {
 /// Returns whether a request without a body is safe to retry: it is idempotent (RFC 9110, section 9.2.2) and
 /// not an upgrade.
 pub fn is_retryable(head: &request::Parts) -> bool {
-    let is_idempotent = [Method::GET, Method::HEAD, Method::OPTIONS, Method::PUT, Method::DELETE];
+    let is_idempotent = [
+        Method::GET,
+        Method::HEAD,
+        Method::OPTIONS,
+        Method::PUT,
+        Method::DELETE,
+    ];
     is_idempotent.contains(&head.method) && !head.headers.contains_key(header::UPGRADE)
 }
 
@@ -114,10 +131,16 @@ pub fn may_use_pooled_connection(head: &request::Parts) -> bool {
 /// Returns whether this is a gRPC call, which needs HTTP/2 trailers. `TE: trailers` does not show this,
 /// because browsers send it too.
 pub fn requires_http2(head: &request::Parts) -> bool {
-    let content = head.headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+    let content = head
+        .headers
+        .get(header::CONTENT_TYPE)
+        .map_or(&b""[..], HeaderValue::as_bytes);
     // `application/grpc-web` is a different protocol, which works over HTTP/1.1.
     head.version == Version::HTTP_2
-        && matches!(content.strip_prefix(b"application/grpc"), Some([] | [b'+' | b';', ..]))
+        && matches!(
+            content.strip_prefix(b"application/grpc"),
+            Some([] | [b'+' | b';', ..])
+        )
 }
 
 /// Returns whether the request asks to switch protocols, for example to WebSocket. `h2c` does not count,
@@ -132,18 +155,28 @@ pub fn is_upgrade_request(headers: &HeaderMap) -> bool {
 /// shared.
 pub fn uses_connection_bound_auth(headers: &HeaderMap) -> bool {
     let is_bound = |value: &HeaderValue| {
-        let scheme = value.as_bytes().split(|byte| byte.is_ascii_whitespace()).next().unwrap_or_default();
+        let scheme = value
+            .as_bytes()
+            .split(|byte| byte.is_ascii_whitespace())
+            .next()
+            .unwrap_or_default();
         scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
     };
-    let is_challenged = headers.get_all(header::WWW_AUTHENTICATE).iter().any(is_bound);
+    let is_challenged = headers
+        .get_all(header::WWW_AUTHENTICATE)
+        .iter()
+        .any(is_bound);
     is_challenged || headers.get_all(header::AUTHORIZATION).iter().any(is_bound)
 }
 
 /// Returns whether the body has a transfer coding other than `chunked` (RFC 9112, section 7). Such a message
 /// cannot be forwarded: the header applies to one hop, and Warren does not decode the body.
 pub fn has_unsupported_transfer_coding(headers: &HeaderMap) -> bool {
-    let is_known =
-        |coding: &str| ["chunked", "identity", ""].iter().any(|known| coding.eq_ignore_ascii_case(known));
+    let is_known = |coding: &str| {
+        ["chunked", "identity", ""]
+            .iter()
+            .any(|known| coding.eq_ignore_ascii_case(known))
+    };
     !header_tokens(headers, &header::TRANSFER_ENCODING).all(is_known)
 }
 
@@ -152,15 +185,23 @@ fn contains_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 }
 
 fn header_tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
-    let tokens =
-        headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let tokens = headers
+        .get_all(name)
+        .into_iter()
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     tokens.map(|token| str::from_utf8(token.trim_ascii()).unwrap_or("\u{fffd}"))
 }
 
 /// Replaces each value of a header for which `rewrite` returns a new one. Values need not be text (RFC 9110,
 /// section 5.5), so `rewrite` sees each byte as one ISO 8859-1 character.
-fn rewrite_values(headers: &mut HeaderMap, name: HeaderName, rewrite: impl Fn(&str) -> Option<String>) {
-    let header::Entry::Occupied(mut values) = headers.entry(name) else { return };
+fn rewrite_values(
+    headers: &mut HeaderMap,
+    name: HeaderName,
+    rewrite: impl Fn(&str) -> Option<String>,
+) {
+    let header::Entry::Occupied(mut values) = headers.entry(name) else {
+        return;
+    };
     for value in values.iter_mut() {
         let text: String = value.as_bytes().iter().copied().map(char::from).collect();
         let bytes: Option<Vec<u8>> =
@@ -173,8 +214,9 @@ fn rewrite_values(headers: &mut HeaderMap, name: HeaderName, rewrite: impl Fn(&s
 
 /// Removes hop-by-hop headers, including those that `Connection` names (RFC 9110, section 7.6.1).
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> =
-        header_tokens(headers, &header::CONNECTION).filter_map(|name| name.parse().ok()).collect();
+    let named: Vec<HeaderName> = header_tokens(headers, &header::CONNECTION)
+        .filter_map(|name| name.parse().ok())
+        .collect();
     let standard = [
         header::CONNECTION,
         header::EXPECT,
@@ -201,10 +243,17 @@ mod tests {
     #[test]
     fn preface_round_trips() {
         for (is_http2, may_retry) in [(false, false), (false, true), (true, false), (true, true)] {
-            let preface = HttpPreface { is_http2, may_retry };
+            let preface = HttpPreface {
+                is_http2,
+                may_retry,
+            };
             assert_eq!(HttpPreface::parse(&preface.to_bytes()), Some(preface));
         }
-        assert!([&b""[..], b"H", b"H3r", b"H1r-"].into_iter().all(|text| HttpPreface::parse(text).is_none()));
+        assert!(
+            [&b""[..], b"H", b"H3r", b"H1r-"]
+                .into_iter()
+                .all(|text| HttpPreface::parse(text).is_none())
+        );
     }
 
     #[test]
@@ -217,12 +266,27 @@ mod tests {
             is_retryable(&request.body(()).unwrap().into_parts().0)
         };
         assert!(
-            ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"].into_iter().all(|method| retryable(method, false))
+            ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"]
+                .into_iter()
+                .all(|method| retryable(method, false))
         );
-        assert!(!["POST", "PATCH", "MKCOL", "LOCK"].into_iter().any(|method| retryable(method, false)));
+        assert!(
+            !["POST", "PATCH", "MKCOL", "LOCK"]
+                .into_iter()
+                .any(|method| retryable(method, false))
+        );
         assert!(!retryable("GET", true));
-        for (method, expected) in [("GET", true), ("HEAD", true), ("PUT", false), ("DELETE", false)] {
-            let (head, ()) = Request::builder().method(method).body(()).unwrap().into_parts();
+        for (method, expected) in [
+            ("GET", true),
+            ("HEAD", true),
+            ("PUT", false),
+            ("DELETE", false),
+        ] {
+            let (head, ()) = Request::builder()
+                .method(method)
+                .body(())
+                .unwrap()
+                .into_parts();
             assert_eq!(may_use_pooled_connection(&head), expected, "{method}");
         }
     }
@@ -236,11 +300,22 @@ mod tests {
             }
             request.body(()).unwrap().into_parts().0
         };
-        assert!(requires_http2(&head(&[("te", "trailers"), ("content-type", "application/grpc+proto")])));
-        assert!(!requires_http2(&head(&[("te", "trailers")])), "as some browsers have it");
-        assert!(!requires_http2(&head(&[("content-type", "application/grpc-web+proto")])));
+        assert!(requires_http2(&head(&[
+            ("te", "trailers"),
+            ("content-type", "application/grpc+proto")
+        ])));
+        assert!(
+            !requires_http2(&head(&[("te", "trailers")])),
+            "as some browsers have it"
+        );
+        assert!(!requires_http2(&head(&[(
+            "content-type",
+            "application/grpc-web+proto"
+        )])));
         let upgrade = |to: &str| {
-            is_upgrade_request(&head(&[("connection", "upgrade, http2-settings"), ("upgrade", to)]).headers)
+            is_upgrade_request(
+                &head(&[("connection", "upgrade, http2-settings"), ("upgrade", to)]).headers,
+            )
         };
         assert!(upgrade("websocket") && !upgrade("h2c") && !upgrade("websocket, H2C"));
     }
@@ -253,6 +328,9 @@ mod tests {
             uses_connection_bound_auth(&headers)
         };
         assert!(binds("www-authenticate", "NTLM") && binds("authorization", "Negotiate YII="));
-        assert!(!binds("www-authenticate", "Basic realm=\"ntlm\"") && !binds("authorization", "Bearer x"));
+        assert!(
+            !binds("www-authenticate", "Basic realm=\"ntlm\"")
+                && !binds("authorization", "Bearer x")
+        );
     }
 }

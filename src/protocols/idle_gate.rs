@@ -70,7 +70,12 @@ enum GatePhase {
 
 impl IdleGate {
     pub fn new(tracker: Box<dyn ActivityTracker>) -> Self {
-        let state = GateState { tracker, phase: GatePhase::Open, reason: String::new(), reader: None };
+        let state = GateState {
+            tracker,
+            phase: GatePhase::Open,
+            reason: String::new(),
+            reader: None,
+        };
         Self(Arc::new(Mutex::new(state)))
     }
 
@@ -96,7 +101,11 @@ impl IdleGate {
         if let GatePhase::Retired { quit } = &mut state.phase {
             return Some(quit.split_to(max_len.min(quit.len())));
         }
-        if !state.reader.as_ref().is_some_and(|reader| reader.will_wake(cx.waker())) {
+        if !state
+            .reader
+            .as_ref()
+            .is_some_and(|reader| reader.will_wake(cx.waker()))
+        {
             state.reader = Some(cx.waker().clone());
         }
         None
@@ -129,7 +138,10 @@ impl IdleGate {
 
     /// Returns the client's last message if the gate has closed the session.
     fn shutdown_error(&self) -> Option<Bytes> {
-        let message = format!("closing the connection between transactions: {}", self.retirement_reason()?);
+        let message = format!(
+            "closing the connection between transactions: {}",
+            self.retirement_reason()?
+        );
         Some(self.0.lock().tracker.encode_shutdown_error(&message))
     }
 }
@@ -137,19 +149,28 @@ impl IdleGate {
 impl GateState {
     fn start_retiring(&mut self, waits_for_expected_request: bool) {
         if matches!(self.phase, GatePhase::Open | GatePhase::Retiring { .. }) {
-            self.phase = GatePhase::Retiring { waits_for_expected_request };
+            self.phase = GatePhase::Retiring {
+                waits_for_expected_request,
+            };
             self.close_if_idle();
         }
     }
 
     fn close_if_idle(&mut self) {
-        let GatePhase::Retiring { waits_for_expected_request } = self.phase else { return };
+        let GatePhase::Retiring {
+            waits_for_expected_request,
+        } = self.phase
+        else {
+            return;
+        };
         match self.tracker.activity() {
             Activity::Busy => return,
             Activity::RequestExpected if waits_for_expected_request => return,
             Activity::RequestExpected | Activity::Idle => {}
         }
-        self.phase = GatePhase::Retired { quit: self.tracker.encode_quit() };
+        self.phase = GatePhase::Retired {
+            quit: self.tracker.encode_quit(),
+        };
         if let Some(reader) = self.reader.take() {
             reader.wake();
         }
@@ -174,12 +195,20 @@ enum Closing {
 
 impl<S> GatedStream<S> {
     pub const fn new(stream: S, gate: Option<IdleGate>) -> Self {
-        Self { stream, gate, closing: None }
+        Self {
+            stream,
+            gate,
+            closing: None,
+        }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for GatedStream<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let Self { stream, gate, .. } = self.get_mut();
         let Some(gate) = gate.as_ref().filter(|_| out.remaining() > 0) else {
             return Pin::new(stream).poll_read(cx, out);
@@ -200,7 +229,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for GatedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write(cx, bytes))?;
         if let Some(gate) = &this.gate {
@@ -231,9 +264,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, gate, closing } = self.get_mut();
+        let Self {
+            stream,
+            gate,
+            closing,
+        } = self.get_mut();
         if closing.is_none() {
-            *closing = gate.as_ref().and_then(IdleGate::shutdown_error).map(Closing::Sending);
+            *closing = gate
+                .as_ref()
+                .and_then(IdleGate::shutdown_error)
+                .map(Closing::Sending);
         }
         let mut stream = Pin::new(stream);
         loop {
@@ -243,10 +283,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
                     ready!(stream.as_mut().poll_shutdown(cx))?;
                     *closing = Some(Closing::Lingering(Box::pin(sleep(LINGER_TIMEOUT))));
                 }
-                Some(Closing::Sending(error)) => match ready!(stream.as_mut().poll_write(cx, error))? {
-                    0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                    written => error.advance(written),
-                },
+                Some(Closing::Sending(error)) => {
+                    match ready!(stream.as_mut().poll_write(cx, error))? {
+                        0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                        written => error.advance(written),
+                    }
+                }
                 Some(Closing::Lingering(timer)) => {
                     if timer.as_mut().poll(cx).is_ready() {
                         return Poll::Ready(Ok(()));
@@ -282,7 +324,9 @@ impl GatedSession {
     }
 
     fn poll_recv(&self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, SessionError>> {
-        let Some(gate) = &self.gate else { return self.session.poll_recv_bytes(cx, MAX_RECV_LEN) };
+        let Some(gate) = &self.gate else {
+            return self.session.poll_recv_bytes(cx, MAX_RECV_LEN);
+        };
         loop {
             if let Some(quit) = gate.take_quit(cx, MAX_RECV_LEN) {
                 return Poll::Ready(Ok(Some(quit).filter(|quit| !quit.is_empty())));

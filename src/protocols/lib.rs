@@ -65,8 +65,14 @@ mod tests {
     fn each_first_byte_selects_at_most_one_protocol_and_tls_selects_none() {
         let frontends = LoginProtocol::ALL.map(frontend_for);
         for byte in 0..=u8::MAX {
-            let matches = frontends.iter().filter(|frontend| frontend.recognizes_first_byte(byte)).count();
-            assert!(matches <= usize::from(byte != frontend::TLS_HANDSHAKE), "{byte:#04x}");
+            let matches = frontends
+                .iter()
+                .filter(|frontend| frontend.recognizes_first_byte(byte))
+                .count();
+            assert!(
+                matches <= usize::from(byte != frontend::TLS_HANDSHAKE),
+                "{byte:#04x}"
+            );
         }
     }
 }

@@ -13,7 +13,12 @@ use crate::{
 };
 
 const MAX_HEAD_LEN: usize = 8 * 1024;
-const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
+const HOP_BY_HOP: [&str; 4] = [
+    "connection",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+];
 const SOCKS_VERSION: u8 = 5;
 const SOCKS_UDP_ASSOCIATE: u8 = 3;
 
@@ -105,18 +110,27 @@ pub async fn read_request(
     let port = socket.read_u16().await?;
     if head[1] != 1 {
         // "Command not supported": only CONNECT is.
-        socket.write_all(&[SOCKS_VERSION, 7, 0, 1, 0, 0, 0, 0, 0, 0]).await?;
+        socket
+            .write_all(&[SOCKS_VERSION, 7, 0, 1, 0, 0, 0, 0, 0, 0])
+            .await?;
         if head[1] == SOCKS_UDP_ASSOCIATE {
-            let message = "a SOCKS client requested UDP, which is not supported; configure it to use TCP";
+            let message =
+                "a SOCKS client requested UDP, which is not supported; configure it to use TCP";
             return Err(io::Error::new(io::ErrorKind::Unsupported, message));
         }
         return Ok(None);
     }
     if !is_printable(&host) {
-        socket.write_all(&ProxyProtocol::Socks.failure_reply(OpenResult::DnsFailed, "")).await?;
+        socket
+            .write_all(&ProxyProtocol::Socks.failure_reply(OpenResult::DnsFailed, ""))
+            .await?;
         return Ok(None);
     }
-    Ok(Some((format!("{host}:{port}"), ProxyProtocol::Socks, Vec::new())))
+    Ok(Some((
+        format!("{host}:{port}"),
+        ProxyProtocol::Socks,
+        Vec::new(),
+    )))
 }
 
 /// Reads an HTTP proxy request: `CONNECT`, or any method with an absolute `http://` URL. Reads byte by byte,
@@ -135,8 +149,7 @@ async fn read_http_request(
     }
     let request = parse_head(&head);
     if request.is_none() {
-        let message =
-            "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
+        let message = "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
         let response = format!(
             "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{message}",
             message.len()
@@ -153,7 +166,10 @@ async fn read_http_request(
 fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
     let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
-    request.parse(head).ok().filter(|status| *status == httparse::Status::Complete(head.len()))?;
+    request
+        .parse(head)
+        .ok()
+        .filter(|status| *status == httparse::Status::Complete(head.len()))?;
     let method = request.method?;
     let target = request.path?;
     if method == "CONNECT" {
@@ -161,12 +177,18 @@ fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
     }
     let rest = target.strip_prefix("http://")?;
     let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let destination =
-        if host.rsplit(']').next()?.contains(':') { host.to_owned() } else { format!("{host}:80") };
+    let destination = if host.rsplit(']').next()?.contains(':') {
+        host.to_owned()
+    } else {
+        format!("{host}:80")
+    };
     let slash = if path.starts_with('/') { "" } else { "/" };
     let mut forwarded = format!("{method} {slash}{path} HTTP/1.1\r\n").into_bytes();
     for header in request.headers.iter() {
-        if !HOP_BY_HOP.iter().any(|name| header.name.eq_ignore_ascii_case(name)) {
+        if !HOP_BY_HOP
+            .iter()
+            .any(|name| header.name.eq_ignore_ascii_case(name))
+        {
             forwarded.extend([header.name.as_bytes(), b": ", header.value, b"\r\n"].concat());
         }
     }
@@ -204,11 +226,17 @@ mod tests {
         let (authority, forwarded) = parse_head(head.as_bytes()).unwrap();
         assert_eq!(authority, "shop.corp:8080");
         let forwarded = String::from_utf8(forwarded).unwrap();
-        assert_eq!(forwarded, "GET /a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nconnection: close\r\n\r\n");
+        assert_eq!(
+            forwarded,
+            "GET /a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nconnection: close\r\n\r\n"
+        );
         let bare = parse_head(b"GET http://shop.corp HTTP/1.1\r\nHost: shop.corp\r\n\r\n");
         assert_eq!(bare.unwrap().0, "shop.corp:80");
         assert_eq!(
-            (strip_trailing_dot("shop.corp.:80"), strip_trailing_dot("a:1")),
+            (
+                strip_trailing_dot("shop.corp.:80"),
+                strip_trailing_dot("a:1")
+            ),
             ("shop.corp:80".into(), "a:1".into())
         );
     }
@@ -223,8 +251,12 @@ mod tests {
         ];
         for (result, code, status) in cases {
             assert_eq!(ProxyProtocol::Socks.failure_reply(result, "why")[1], code);
-            let response = String::from_utf8(ProxyProtocol::Http.failure_reply(result, "why")).unwrap();
-            assert!(response.starts_with(&format!("HTTP/1.1 {status}: why\r\n")), "{response}");
+            let response =
+                String::from_utf8(ProxyProtocol::Http.failure_reply(result, "why")).unwrap();
+            assert!(
+                response.starts_with(&format!("HTTP/1.1 {status}: why\r\n")),
+                "{response}"
+            );
         }
     }
 
@@ -233,15 +265,20 @@ mod tests {
         let (destination, head) = parse_head(b"GET http://shop.corp?a HTTP/1.0\r\n\r\n").unwrap();
         assert_eq!(destination, "shop.corp:80");
         assert_eq!(head, b"GET /?a HTTP/1.1\r\nconnection: close\r\n\r\n");
-        assert_eq!(parse_head(b"GET http://shop.corp/\r\nProxy-Authorization:a b\r\n\r\n"), None);
+        assert_eq!(
+            parse_head(b"GET http://shop.corp/\r\nProxy-Authorization:a b\r\n\r\n"),
+            None
+        );
     }
 
     #[tokio::test]
     async fn destination_with_control_characters_is_rejected() {
         let socks = b"\x05\x01\0\x05\x01\0\x03\x03\x1b[H\0\x50";
-        for request in
-            [&socks[..], b"CONNECT \x1b[H:80 HTTP/1.1\r\n\r\n", b"GET http://\xc2\x9bH/ HTTP/1.1\r\n\r\n"]
-        {
+        for request in [
+            &socks[..],
+            b"CONNECT \x1b[H:80 HTTP/1.1\r\n\r\n",
+            b"GET http://\xc2\x9bH/ HTTP/1.1\r\n\r\n",
+        ] {
             let mut stream = tokio::io::join(request, tokio::io::sink());
             assert_eq!(read_request(&mut stream).await.unwrap(), None);
         }

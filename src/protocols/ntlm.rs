@@ -91,12 +91,22 @@ pub fn authenticate_message(
         let password = str::from_utf8(login.password).map_err(|_| NtlmError::PasswordEncoding)?;
         let password = Zeroizing::new(encode_utf16(password));
         let secret = Zeroizing::new(<[u8; 16]>::from(Md4::digest(&*password)));
-        Zeroizing::new(hmac_md5(&*secret, &[&encode_utf16(&(user.to_uppercase() + domain))]))
+        Zeroizing::new(hmac_md5(
+            &*secret,
+            &[&encode_utf16(&(user.to_uppercase() + domain))],
+        ))
     };
     let target_info = parsed.client_target_info(login);
     let time = parsed.time.unwrap_or_else(|| time.to_le_bytes());
-    let blob =
-        [&[1, 1, 0, 0, 0, 0, 0, 0], &time[..], &client_challenge, &[0; 4], &target_info, &[0; 4]].concat();
+    let blob = [
+        &[1, 1, 0, 0, 0, 0, 0, 0],
+        &time[..],
+        &client_challenge,
+        &[0; 4],
+        &target_info,
+        &[0; 4],
+    ]
+    .concat();
     let proof = hmac_md5(&*key, &[&parsed.server_challenge, &blob]);
     let session_key = Zeroizing::new(hmac_md5(&*key, &[&proof]));
     // The LM response is all zeros. The workstation and the encrypted session key are empty.
@@ -113,7 +123,11 @@ pub fn authenticate_message(
     for part in &parts {
         let length = u16::try_from(part.len()).map_err(|_| NtlmError::Malformed)?;
         message.extend([length.to_le_bytes(), length.to_le_bytes()].concat());
-        message.extend(u32::try_from(offset).map_err(|_| NtlmError::Malformed)?.to_le_bytes());
+        message.extend(
+            u32::try_from(offset)
+                .map_err(|_| NtlmError::Malformed)?
+                .to_le_bytes(),
+        );
         offset += part.len();
     }
     message.extend((FLAGS & parsed.flags).to_le_bytes());
@@ -155,17 +169,26 @@ impl<'a> Challenge<'a> {
         }
         let time = target_info.iter().find(|(id, _)| *id == av_id::TIMESTAMP);
         let time = time.and_then(|(_, value)| (*value).try_into().ok());
-        Some(Self { flags, server_challenge, time, target_info })
+        Some(Self {
+            flags,
+            server_challenge,
+            time,
+            target_info,
+        })
     }
 
     /// Returns the server's target information with the client's flags, channel binding and target name.
     fn client_target_info(&self, login: NtlmLogin<'_>) -> Vec<u8> {
         let flags = self.target_info.iter().find(|(id, _)| *id == av_id::FLAGS);
-        let flags = flags.and_then(|(_, value)| (*value).try_into().ok()).map_or(0, u32::from_le_bytes);
+        let flags = flags
+            .and_then(|(_, value)| (*value).try_into().ok())
+            .map_or(0, u32::from_le_bytes);
         let binding = login.channel_binding.map_or([0; 16], |channel_binding| {
             let application_data = [b"tls-server-end-point:", channel_binding].concat();
             // The initiator and acceptor addresses are empty (RFC 2744, section 3.11).
-            let length = u32::try_from(application_data.len()).unwrap_or_default().to_le_bytes();
+            let length = u32::try_from(application_data.len())
+                .unwrap_or_default()
+                .to_le_bytes();
             Md5::digest([&[0; 16], &length[..], &application_data].concat()).into()
         });
         let mut encoded = Vec::new();
@@ -175,12 +198,19 @@ impl<'a> Challenge<'a> {
             encoded.extend(value);
         };
         let client_ids = [av_id::FLAGS, av_id::TARGET_NAME, av_id::CHANNEL_BINDINGS];
-        for (id, value) in self.target_info.iter().filter(|(id, _)| !client_ids.contains(id)) {
+        for (id, value) in self
+            .target_info
+            .iter()
+            .filter(|(id, _)| !client_ids.contains(id))
+        {
             add(*id, value);
         }
         add(av_id::FLAGS, &(flags | MIC_PRESENT).to_le_bytes());
         add(av_id::CHANNEL_BINDINGS, &binding);
-        add(av_id::TARGET_NAME, &encode_utf16(&format!("HTTP/{}", login.host)));
+        add(
+            av_id::TARGET_NAME,
+            &encode_utf16(&format!("HTTP/{}", login.host)),
+        );
         add(av_id::EOL, &[]);
         encoded
     }
@@ -206,38 +236,74 @@ fn hmac_md5(key: &[u8], parts: &[&[u8]]) -> [u8; 16] {
 mod tests {
     use super::*;
 
-    const LOGIN: NtlmLogin<'_> =
-        NtlmLogin { user: "Domain\\User", password: b"Password", host: "server", channel_binding: None };
+    const LOGIN: NtlmLogin<'_> = NtlmLogin {
+        user: "Domain\\User",
+        password: b"Password",
+        host: "server",
+        channel_binding: None,
+    };
 
     /// The challenge of MS-NLMP, 4.2.4.3: from `Server` in `Domain`.
     fn challenge() -> Vec<u8> {
         let target_info: Vec<u8> = [(2_u16, "Domain"), (1, "Server")]
             .into_iter()
             .flat_map(|(id, name)| {
-                [&id.to_le_bytes()[..], &12_u16.to_le_bytes(), &encode_utf16(name)].concat()
+                [
+                    &id.to_le_bytes()[..],
+                    &12_u16.to_le_bytes(),
+                    &encode_utf16(name),
+                ]
+                .concat()
             })
             .chain([0; 4])
             .collect();
         let length = u16::try_from(target_info.len()).unwrap().to_le_bytes();
-        let fields =
-            [&[0; 8], &FLAGS.to_le_bytes()[..], b"\x01\x23\x45\x67\x89\xab\xcd\xef", &[0; 8]].concat();
-        [&SIGNATURE[..], &[2, 0, 0, 0], &fields, &length, &length, &[56, 0, 0, 0], &[0; 8], &target_info]
-            .concat()
+        let fields = [
+            &[0; 8],
+            &FLAGS.to_le_bytes()[..],
+            b"\x01\x23\x45\x67\x89\xab\xcd\xef",
+            &[0; 8],
+        ]
+        .concat();
+        [
+            &SIGNATURE[..],
+            &[2, 0, 0, 0],
+            &fields,
+            &length,
+            &length,
+            &[56, 0, 0, 0],
+            &[0; 8],
+            &target_info,
+        ]
+        .concat()
     }
 
     #[test]
     fn keys_and_proofs_match_the_specification() {
         let secret = Md4::digest(encode_utf16("Password"));
         let key = hmac_md5(&secret, &[&encode_utf16("USERDomain")]);
-        assert_eq!(key, *b"\x0c\x86\x8a\x40\x3b\xfd\x7a\x93\xa3\x00\x1e\xf2\x2e\xf0\x2e\x3f");
+        assert_eq!(
+            key,
+            *b"\x0c\x86\x8a\x40\x3b\xfd\x7a\x93\xa3\x00\x1e\xf2\x2e\xf0\x2e\x3f"
+        );
         let challenge = challenge();
         let parsed = Challenge::parse(&challenge).unwrap();
         // The specification's example adds nothing to the target information.
         let target_info = &challenge[56..];
-        let blob =
-            [&[1, 1, 0, 0, 0, 0, 0, 0], &[0; 8][..], &[0xaa; 8], &[0; 4], target_info, &[0; 4]].concat();
+        let blob = [
+            &[1, 1, 0, 0, 0, 0, 0, 0],
+            &[0; 8][..],
+            &[0xaa; 8],
+            &[0; 4],
+            target_info,
+            &[0; 4],
+        ]
+        .concat();
         let proof = hmac_md5(&key, &[&parsed.server_challenge, &blob]);
-        assert_eq!(proof, *b"\x68\xcd\x0a\xb8\x51\xe5\x1c\x96\xaa\xbc\x92\x7b\xeb\xef\x6a\x1c");
+        assert_eq!(
+            proof,
+            *b"\x68\xcd\x0a\xb8\x51\xe5\x1c\x96\xaa\xbc\x92\x7b\xeb\xef\x6a\x1c"
+        );
     }
 
     #[test]

@@ -27,7 +27,9 @@ impl<'a> ByteReader<'a> {
 
     /// Reads a little-endian 32-bit length or offset.
     pub(crate) fn read_u32_le(&mut self) -> Option<usize> {
-        self.read_array().map(u32::from_le_bytes).and_then(|value| usize::try_from(value).ok())
+        self.read_array()
+            .map(u32::from_le_bytes)
+            .and_then(|value| usize::try_from(value).ok())
     }
 
     /// Reads a NUL-terminated string. Some clients omit the terminator at the end of a message.

@@ -60,7 +60,12 @@ pub enum RejectionKind {
 impl FailureContext {
     /// Returns the context of a rejection by the gateway that names neither a resource nor a session.
     pub const fn gateway(reason: &'static str) -> Self {
-        Self { hop: FailureHop::Gateway, reason, resource: String::new(), session: String::new() }
+        Self {
+            hop: FailureHop::Gateway,
+            reason,
+            resource: String::new(),
+            session: String::new(),
+        }
     }
 
     /// Returns the one-line message for `cause`, in at most `max_len` bytes. A long cause is truncated, so that
@@ -71,23 +76,37 @@ impl FailureContext {
             FailureHop::Agent => "agent",
         };
         let field = |name: &str, value: &str| {
-            if value.is_empty() { String::new() } else { format!(", {name} {value}") }
+            if value.is_empty() {
+                String::new()
+            } else {
+                format!(", {name} {value}")
+            }
         };
         let resource = field("resource", &self.resource);
         let session = field("session", &self.session);
         let context = format!(" (Warren {hop}: {}{resource}{session})", self.reason);
-        single_line(cause, max_len.saturating_sub(context.len()).max(MIN_CAUSE_LEN)) + &context
+        single_line(
+            cause,
+            max_len.saturating_sub(context.len()).max(MIN_CAUSE_LEN),
+        ) + &context
     }
 }
 
 impl Rejection {
     pub fn new(kind: RejectionKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), context: None }
+        Self {
+            kind,
+            message: message.into(),
+            context: None,
+        }
     }
 
     /// Rejects a client that tries to log in without TLS.
     pub(crate) fn tls_required() -> Self {
-        Self::new(RejectionKind::Forbidden, "this gateway requires TLS; enable TLS in your client")
+        Self::new(
+            RejectionKind::Forbidden,
+            "this gateway requires TLS; enable TLS in your client",
+        )
     }
 
     /// Returns the text for the protocol's main error field, in at most `max_len` bytes.
@@ -112,12 +131,20 @@ mod tests {
     fn context_is_kept_whatever_the_cause() {
         let resource = "site/orders".to_owned();
         let session = "17".to_owned();
-        let context = FailureContext { hop: FailureHop::Agent, reason: "refused", resource, session };
+        let context = FailureContext {
+            hop: FailureHop::Agent,
+            reason: "refused",
+            resource,
+            session,
+        };
         let suffix = " (Warren agent: refused, resource site/orders, session 17)";
         assert_eq!(context.compose("a\r\nb\0", 500), format!("a  b {suffix}"));
         for length in 0..600 {
             let message = context.compose(&"ä".repeat(length), 500);
-            assert!(message.len() <= 500 && message.ends_with(suffix), "{message}");
+            assert!(
+                message.len() <= 500 && message.ends_with(suffix),
+                "{message}"
+            );
         }
     }
 

@@ -39,16 +39,29 @@ pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
     let is_aws = |value: &HeaderValue| value.as_bytes().starts_with(b"AWS");
     let mut names = query_parameters(uri).map(|(name, _)| name);
     headers.get_all(header::AUTHORIZATION).iter().any(is_aws)
-        || names.any(|name| matches!(name, "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"))
+        || names.any(|name| {
+            matches!(
+                name,
+                "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"
+            )
+        })
 }
 
 /// Returns the URI to send to the agent, without signature parameters, or `None` if it would be too long.
 pub fn to_agent_uri(uri: &Uri) -> Option<Uri> {
-    let is_signature_parameter =
-        |name: &str| name.get(..6).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"));
+    let is_signature_parameter = |name: &str| {
+        name.get(..6)
+            .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
+    };
     let kept = query_parameters(uri).filter(|(name, _)| !is_signature_parameter(name));
-    let kept: Vec<_> = kept.map(|(name, value)| format!("{name}={value}")).collect();
-    let query = if kept.is_empty() { String::new() } else { format!("?{}", kept.join("&")) };
+    let kept: Vec<_> = kept
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let query = if kept.is_empty() {
+        String::new()
+    } else {
+        format!("?{}", kept.join("&"))
+    };
     format!("{PATH_PREFIX}{}{query}", uri.path()).parse().ok()
 }
 
@@ -69,11 +82,14 @@ pub fn headers_from_query(uri: &Uri) -> Option<Vec<(HeaderName, HeaderValue)>> {
         "x-amz-write-offset-bytes",
     ];
     let parameters = query_parameters(uri).map(|(name, value)| (name.to_ascii_lowercase(), value));
-    let headers = parameters.filter(|(name, _)| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
+    let headers =
+        parameters.filter(|(name, _)| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
     let decode = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
     headers
         .map(|(name, value)| {
-            HeaderName::from_bytes(&decode(&name)).ok().zip(HeaderValue::from_bytes(&decode(value)).ok())
+            HeaderName::from_bytes(&decode(&name))
+                .ok()
+                .zip(HeaderValue::from_bytes(&decode(value)).ok())
         })
         .take(MAX_HEADERS)
         .collect()
@@ -120,6 +136,10 @@ pub fn error_code(status: StatusCode, reason: &str) -> &'static str {
 
 /// Returns the query's names and values, still percent-encoded.
 fn query_parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
-    let all = uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
+    let all = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|part| !part.is_empty());
     all.map(|part| part.split_once('=').unwrap_or((part, "")))
 }

@@ -23,7 +23,9 @@ pub struct Account<'a> {
 
 impl fmt::Debug for Account<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Account").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("Account")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
@@ -40,7 +42,12 @@ impl SiteAccount {
         let user = &self.user;
         let database = self.database.as_deref();
         let caller = &self.caller;
-        Account { user, password: &*self.password, database, caller }
+        Account {
+            user,
+            password: &*self.password,
+            database,
+            caller,
+        }
     }
 }
 
@@ -57,7 +64,11 @@ pub trait Password: Sync {
     /// # Errors
     ///
     /// Fails if the password's policy does not allow this. The login must then end without sending anything.
-    fn release(&self, method: AuthMethod, peer: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed>;
+    fn release(
+        &self,
+        method: AuthMethod,
+        peer: Option<&TlsPeer>,
+    ) -> Result<&[u8], SecretNotAllowed>;
 }
 
 /// A literal password without a policy, for tests and fuzz targets.
@@ -80,7 +91,9 @@ pub struct SecretNotAllowed {
 }
 
 fn describe_certificate(failure: Option<&TlsFailure>) -> String {
-    failure.map(|failure| format!(": {failure}")).unwrap_or_default()
+    failure
+        .map(|failure| format!(": {failure}"))
+        .unwrap_or_default()
 }
 
 /// Requirements for authenticating the server.
@@ -142,7 +155,9 @@ pub enum LoginError {
 fn describe_io_error(error: &io::Error) -> String {
     match TlsFailure::find(error) {
         Some(failure) => failure.to_string(),
-        None if error.kind() == io::ErrorKind::UnexpectedEof => "the server closed the connection".to_owned(),
+        None if error.kind() == io::ErrorKind::UnexpectedEof => {
+            "the server closed the connection".to_owned()
+        }
         None => error.to_string(),
     }
 }
@@ -173,7 +188,10 @@ impl ServerError {
     /// Replaces the server's error message with fixed text, because it may quote the password. Redacting only
     /// the password would let an attacker confirm a guess by getting the server to quote it.
     pub(crate) fn redact_message(self) -> Self {
-        Self { message: "authentication failed; see the database server's log".to_owned(), ..self }
+        Self {
+            message: "authentication failed; see the database server's log".to_owned(),
+            ..self
+        }
     }
 }
 
@@ -191,7 +209,11 @@ pub(crate) mod testing {
     pub(crate) struct StrongOnly;
 
     impl Password for StrongOnly {
-        fn release(&self, method: AuthMethod, _: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
+        fn release(
+            &self,
+            method: AuthMethod,
+            _: Option<&TlsPeer>,
+        ) -> Result<&[u8], SecretNotAllowed> {
             let rule = match method {
                 AuthMethod::ChallengeResponse => return Ok(b"secret"),
                 AuthMethod::Cleartext => PolicyRefusal::TlsRequired,

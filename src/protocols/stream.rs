@@ -35,14 +35,18 @@ pub type DynStream = dyn ByteStream;
 /// It erases the type of the copy loop instead of the stream's, so reads and writes are statically dispatched.
 pub struct ProxyStream(Box<SpliceFn>);
 
-type SpliceFn =
-    dyn FnOnce(SessionStream, ResetReason, Option<IdleGate>) -> BoxFuture<'static, SpliceReport> + Send;
+type SpliceFn = dyn FnOnce(SessionStream, ResetReason, Option<IdleGate>) -> BoxFuture<'static, SpliceReport>
+    + Send;
 
 impl ProxyStream {
     /// Wraps a logged-in connection. `stream` may itself be a wrapper that reframes or filters the bytes.
     pub fn new(stream: impl SocketStream + Send + 'static) -> Self {
         Self(Box::new(move |session, reason, gate| {
-            Box::pin(splice_stream(session, GatedStream::new(stream, gate), reason))
+            Box::pin(splice_stream(
+                session,
+                GatedStream::new(stream, gate),
+                reason,
+            ))
         }))
     }
 
@@ -69,9 +73,9 @@ impl ProxyStream {
 impl From<TargetStream> for ProxyStream {
     fn from(stream: TargetStream) -> Self {
         match stream {
-            TargetStream::Plain(socket) => {
-                Self(Box::new(move |session, reason, _| splice(session, socket, reason)))
-            }
+            TargetStream::Plain(socket) => Self(Box::new(move |session, reason, _| {
+                splice(session, socket, reason)
+            })),
             TargetStream::Tls(stream) => Self::new(FramedTls::new(*stream)),
         }
     }
@@ -93,7 +97,10 @@ pub(crate) struct FramedTls {
 
 impl FramedTls {
     pub(crate) const fn new(stream: TlsStream) -> Self {
-        Self { stream, is_shut_down: false }
+        Self {
+            stream,
+            is_shut_down: false,
+        }
     }
 }
 
@@ -104,7 +111,11 @@ impl SocketStream for FramedTls {
 }
 
 impl AsyncRead for FramedTls {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         match Pin::new(&mut this.stream).poll_read(cx, out) {
             Poll::Ready(Err(error))
@@ -119,7 +130,11 @@ impl AsyncRead for FramedTls {
 }
 
 impl AsyncWrite for FramedTls {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }
 
@@ -183,7 +198,11 @@ impl SocketStream for TargetStream {
 }
 
 impl AsyncRead for TargetStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, out),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, out),
@@ -192,7 +211,11 @@ impl AsyncRead for TargetStream {
 }
 
 impl AsyncWrite for TargetStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),

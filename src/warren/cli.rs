@@ -229,11 +229,19 @@ mod tests {
     #[test]
     fn man_writes_pages_for_nested_commands() {
         let dir = tempfile::tempdir().unwrap();
-        dispatch::run(Cli::parse_from(["warren", "man", dir.path().to_str().unwrap()])).unwrap();
-        for (page, word) in
-            [("warren.1", "behind a firewall"), ("warren-agent-install.1", "registration token")]
-        {
-            let text = std::fs::read_to_string(dir.path().join(page)).unwrap().to_lowercase();
+        dispatch::run(Cli::parse_from([
+            "warren",
+            "man",
+            dir.path().to_str().unwrap(),
+        ]))
+        .unwrap();
+        for (page, word) in [
+            ("warren.1", "behind a firewall"),
+            ("warren-agent-install.1", "registration token"),
+        ] {
+            let text = std::fs::read_to_string(dir.path().join(page))
+                .unwrap()
+                .to_lowercase();
             assert!(text.contains(word), "{page}: {text}");
         }
     }
@@ -335,7 +343,8 @@ mod tests {
             "warren sessions list --caller",
             "warren groups list --token",
         ] {
-            let parse = |value| crate::build_command().try_get_matches_from(line.split(' ').chain([value]));
+            let parse =
+                |value| crate::build_command().try_get_matches_from(line.split(' ').chain([value]));
             assert!(parse("acme").is_ok() && parse("").is_err(), "{line}");
         }
     }

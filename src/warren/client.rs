@@ -89,21 +89,39 @@ impl AdminClient {
             })?
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true);
-        let channel = endpoint.connect_with_connector(connector).await.map_err(|error| {
-            CliError::unreachable(format!("failed to connect to the gateway at {}", config.api))
+        let channel = endpoint
+            .connect_with_connector(connector)
+            .await
+            .map_err(|error| {
+                CliError::unreachable(format!(
+                    "failed to connect to the gateway at {}",
+                    config.api
+                ))
                 .with_source(error)
-        })?;
-        let auth = BearerAuth { config: Arc::new(config.clone()), header };
-        Ok(Self { service: InterceptedService::new(GatewayChannel(channel), auth) })
+            })?;
+        let auth = BearerAuth {
+            config: Arc::new(config.clone()),
+            header,
+        };
+        Ok(Self {
+            service: InterceptedService::new(GatewayChannel(channel), auth),
+        })
     }
 }
 
 impl Interceptor for BearerAuth {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(header) = self.config.reread_token().as_deref().and_then(bearer_header) {
+        if let Some(header) = self
+            .config
+            .reread_token()
+            .as_deref()
+            .and_then(bearer_header)
+        {
             self.header = header;
         }
-        request.metadata_mut().insert("authorization", self.header.clone());
+        request
+            .metadata_mut()
+            .insert("authorization", self.header.clone());
         if !request.metadata().contains_key("grpc-timeout") {
             request.set_timeout(RPC_TIMEOUT);
         }

@@ -91,9 +91,12 @@ struct DemoOutput<'a, R> {
 pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
     if let Some(address) = args.sample_server {
-        let listener =
-            warren_net::listen::bind(address).with_context(|| format!("failed to listen on {address}"))?;
-        signals.drain.run_until_cancelled(sample_services::serve_web(listener)).await;
+        let listener = warren_net::listen::bind(address)
+            .with_context(|| format!("failed to listen on {address}"))?;
+        signals
+            .drain
+            .run_until_cancelled(sample_services::serve_web(listener))
+            .await;
         return Ok(());
     }
     let directory = create_private_temp_dir().context("failed to create a temporary directory")?;
@@ -111,9 +114,17 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     display.end_step();
     processes.kill_all().await;
     if let Err(error) = directory.close() {
-        print_stderr(format_args!("warning: failed to delete the temporary directory: {error}"));
+        print_stderr(format_args!(
+            "warning: failed to delete the temporary directory: {error}"
+        ));
     }
-    finished.unwrap_or_else(|| if is_ready { Ok(()) } else { Err(anyhow!("interrupted")) })
+    finished.unwrap_or_else(|| {
+        if is_ready {
+            Ok(())
+        } else {
+            Err(anyhow!("interrupted"))
+        }
+    })
 }
 
 /// Starts the cluster, runs the demo and then supervises the agents. Sets `is_ready` once the demo has a
@@ -138,9 +149,13 @@ async fn run_demo(
         let has_passed = report.sessions.failed_open == 0 && report.unexpected_failures.is_empty();
         *is_ready = has_passed;
         let may_ask = !args.once && !args.json;
-        let keeps_running = args.keep_running || (may_ask && stay_prompt::ask_to_keep_running(display).await);
+        let keeps_running =
+            args.keep_running || (may_ask && stay_prompt::ask_to_keep_running(display).await);
         print_result(args, &demo, keeps_running.then_some(endpoints), report)?;
-        ensure!(keeps_running || has_passed, "connections failed during the failover test");
+        ensure!(
+            keeps_running || has_passed,
+            "connections failed during the failover test"
+        );
         *is_ready = true;
         Ok(keeps_running.then_some((demo, Some(samples))))
     };
@@ -148,7 +163,9 @@ async fn run_demo(
         result = run_to_result => result?,
         exited = processes.next_exit() => bail!("{}", exited?),
     };
-    let Some((demo, _samples)) = running else { return Ok(()) };
+    let Some((demo, _samples)) = running else {
+        return Ok(());
+    };
     match restart_killed_agents(&demo).await? {}
 }
 
@@ -160,12 +177,17 @@ fn print_result(
     report: impl Serialize,
 ) -> anyhow::Result<()> {
     demo.display.end_step();
-    let guide = endpoints.map(|endpoints| DemoGuide::create(demo, endpoints)).transpose()?;
+    let guide = endpoints
+        .map(|endpoints| DemoGuide::create(demo, endpoints))
+        .transpose()?;
     if let Some(guide) = &guide {
         demo.display.print_lines(&guide.lines(args.target.as_ref()));
     }
     if args.json {
-        let output = DemoOutput { report, guide: guide.as_ref() };
+        let output = DemoOutput {
+            report,
+            guide: guide.as_ref(),
+        };
         print(&serde_json::to_string(&output).context("failed to encode the result as JSON")?)?;
     }
     Ok(())
@@ -211,5 +233,6 @@ fn create_private_temp_dir() -> std::io::Result<TempDir> {
 }
 
 fn parse_target(text: &str) -> Result<Target, &'static str> {
-    text.parse().map_err(|_| "expected HOST:PORT, such as localhost:5432 or [::1]:8080")
+    text.parse()
+        .map_err(|_| "expected HOST:PORT, such as localhost:5432 or [::1]:8080")
 }

@@ -38,7 +38,11 @@ pub(crate) struct CliError {
 
 impl CliError {
     pub(crate) fn new(exit: Exit, message: impl fmt::Display) -> Self {
-        Self { exit, message: message.to_string(), source: None }
+        Self {
+            exit,
+            message: message.to_string(),
+            source: None,
+        }
     }
 
     pub(crate) fn usage(message: impl fmt::Display) -> Self {

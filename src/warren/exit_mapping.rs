@@ -14,7 +14,10 @@ use crate::{
 
 /// Returns the exit code of the outermost cause that has one, or else [`Exit::Failed`].
 pub(crate) fn exit_code_of(error: &anyhow::Error) -> Exit {
-    error.chain().find_map(exit_code_of_cause).unwrap_or(Exit::Failed)
+    error
+        .chain()
+        .find_map(exit_code_of_cause)
+        .unwrap_or(Exit::Failed)
 }
 
 fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
@@ -39,7 +42,9 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
         });
     }
     match cause.downcast_ref() {
-        Some(warren_gateway::GatewayStartError::Setup(error)) => return Some(setup_error_exit_code(error)),
+        Some(warren_gateway::GatewayStartError::Setup(error)) => {
+            return Some(setup_error_exit_code(error));
+        }
         Some(
             warren_gateway::GatewayStartError::AccessLog { .. }
             | warren_gateway::GatewayStartError::AuditLog { .. },
@@ -56,7 +61,8 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
         Some(StoreError::NotEmpty { .. }) => return Some(Exit::Refused),
         _ => {}
     }
-    let config_error = cause.is::<ConfigError>() || cause.is::<warren_gateway::config::ConfigLoadError>();
+    let config_error =
+        cause.is::<ConfigError>() || cause.is::<warren_gateway::config::ConfigLoadError>();
     config_error.then_some(Exit::Usage)
 }
 
@@ -96,14 +102,22 @@ mod tests {
     fn outermost_classified_cause_sets_exit_code() {
         let inner = CliError::new(Exit::Refused, "no");
         let outer = CliError::unreachable("gone").with_source(inner);
-        assert_eq!(exit_code_of(&anyhow::Error::new(outer).context("while asking")), Exit::Unreachable);
+        assert_eq!(
+            exit_code_of(&anyhow::Error::new(outer).context("while asking")),
+            Exit::Unreachable
+        );
         assert_eq!(exit_code_of(&anyhow::anyhow!("plain")), Exit::Failed);
     }
 
     #[test]
     fn config_error_exits_as_usage() {
-        let config_error = ConfigError { origin: "a.yaml".into(), problems: Vec::new() };
-        let error = Err::<(), _>(config_error).context("cannot start").unwrap_err();
+        let config_error = ConfigError {
+            origin: "a.yaml".into(),
+            problems: Vec::new(),
+        };
+        let error = Err::<(), _>(config_error)
+            .context("cannot start")
+            .unwrap_err();
         assert_eq!(exit_code_of(&error), Exit::Usage);
     }
 
@@ -111,32 +125,55 @@ mod tests {
     #[tokio::test]
     async fn permanent_startup_errors_exit_as_usage() {
         let dir = tempfile::tempdir().unwrap();
-        let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
+        let overrides =
+            GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
         let mut config = GatewayConfig::parse("test", "", &overrides).unwrap();
-        GatewayState::open(&config, SystemTime::now()).await.unwrap().store.close().await;
+        GatewayState::open(&config, SystemTime::now())
+            .await
+            .unwrap()
+            .store
+            .close()
+            .await;
         let other = "another operator key of the right length".to_owned();
-        let wrong = GatewayConfig { operator_key: OperatorKeySource::Inline(other), ..config.clone() };
-        let error = GatewayState::open(&wrong, SystemTime::now()).await.unwrap_err();
+        let wrong = GatewayConfig {
+            operator_key: OperatorKeySource::Inline(other),
+            ..config.clone()
+        };
+        let error = GatewayState::open(&wrong, SystemTime::now())
+            .await
+            .unwrap_err();
         assert_eq!(exit_code_of(&error.into()), Exit::Usage);
 
         config.listen = "127.0.0.1:0".parse().unwrap();
         config.access_log = AccessLogTarget::File("/nowhere/sessions.jsonl".into());
-        let error = Gateway::build(config, Tracer::default(), None).await.unwrap_err();
-        assert!(error.to_string().contains("`/nowhere/sessions.jsonl`"), "{error}");
+        let error = Gateway::build(config, Tracer::default(), None)
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("`/nowhere/sessions.jsonl`"),
+            "{error}"
+        );
         assert_eq!(exit_code_of(&error.into()), Exit::Usage);
     }
 
     #[test]
     fn store_errors_exit_as_unreachable_or_refused() {
-        let unavailable = StoreError::Unavailable { operation: "list groups", source: "gone".into() };
+        let unavailable = StoreError::Unavailable {
+            operation: "list groups",
+            source: "gone".into(),
+        };
         let error = warren_gateway::GatewayStartError::Setup(SetupError::Store(unavailable));
         assert_eq!(exit_code_of(&error.into()), Exit::Unreachable);
-        assert_eq!(exit_code_of(&StoreError::NotEmpty { what: "users" }.into()), Exit::Refused);
+        assert_eq!(
+            exit_code_of(&StoreError::NotEmpty { what: "users" }.into()),
+            Exit::Refused
+        );
     }
 
     #[test]
     fn source_is_printed_after_message() {
-        let error = anyhow::Error::new(CliError::usage("cannot read `x`").with_source("no such file"));
+        let error =
+            anyhow::Error::new(CliError::usage("cannot read `x`").with_source("no such file"));
         assert_eq!(format!("{error:#}"), "cannot read `x`: no such file");
     }
 }

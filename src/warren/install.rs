@@ -90,7 +90,12 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     if args.manager == Some(ServiceManagerKind::Launchd) {
         return output::print(&launchd_instructions::instructions(&paths, &settings.text));
     }
-    let token = args.site.token.clone().filter(|token| !token.is_empty()).map(RegistrationToken::from);
+    let token = args
+        .site
+        .token
+        .clone()
+        .filter(|token| !token.is_empty())
+        .map(RegistrationToken::from);
     let token = token.map(|token| read_token(&token)).transpose()?;
     let data_dir = settings.data_dir.clone();
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
@@ -102,15 +107,32 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         );
         return Err(CliError::new(Exit::Refused, message).into());
     }
-    let AgentInstallArgs { no_start, force, re_enroll, .. } = args;
-    let options = plan::InstallOptions { settings, token, start: !no_start, force, re_enroll };
+    let AgentInstallArgs {
+        no_start,
+        force,
+        re_enroll,
+        ..
+    } = args;
+    let options = plan::InstallOptions {
+        settings,
+        token,
+        start: !no_start,
+        force,
+        re_enroll,
+    };
     let plan = plan::plan_install(&paths, &options, &host)?;
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
     let wait = args.wait;
     let agent = host.agent;
-    let executor = PlanExecutor { machine: &machine, paths: &paths, wait, data_dir: &data_dir, agent };
+    let executor = PlanExecutor {
+        machine: &machine,
+        paths: &paths,
+        wait,
+        data_dir: &data_dir,
+        agent,
+    };
     let ready = executor.apply(&plan).await?;
     print_install_result(&paths, &plan, ready.as_ref(), format)
 }
@@ -160,12 +182,25 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let left = host.has_left || (args.leave && host.enrolled);
     let wait = std::time::Duration::ZERO;
     let data_dir = data_dir.as_path();
-    PlanExecutor { machine: &machine, paths: &paths, wait, data_dir, agent: host.agent }.apply(&plan).await?;
+    PlanExecutor {
+        machine: &machine,
+        paths: &paths,
+        wait,
+        data_dir,
+        agent: host.agent,
+    }
+    .apply(&plan)
+    .await?;
     for change in &plan.changes {
         print_stderr(format_args!("  changed: {change}"));
     }
     let unit = paths.unit();
-    let view = UninstallOutput { unit: &unit, changes: &plan.changes, agent: agent.as_deref(), left };
+    let view = UninstallOutput {
+        unit: &unit,
+        changes: &plan.changes,
+        agent: agent.as_deref(),
+        left,
+    };
     let message = match agent.as_deref().filter(|_| !left) {
         _ if plan.changes.is_empty() => format!("{unit} is not installed. No changes made."),
         Some(id) => format!(
@@ -177,7 +212,9 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
 }
 
 /// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or systemd.
-fn resolve_machine_and_paths(selector: &ServiceSelector) -> anyhow::Result<(Machine, InstallPaths)> {
+fn resolve_machine_and_paths(
+    selector: &ServiceSelector,
+) -> anyhow::Result<(Machine, InstallPaths)> {
     let paths = InstallPaths::agent(selector.instance.clone());
     let machine = Machine::new(selector.root.clone(), paths.user());
     if !selector.dry_run {
@@ -196,7 +233,9 @@ fn print_changes(changes: &[String]) {
 }
 
 fn read_text(machine: &Machine, path: &Path) -> anyhow::Result<Option<String>> {
-    let Some(file) = detect::read_file(&machine.resolve_path(path))? else { return Ok(None) };
+    let Some(file) = detect::read_file(&machine.resolve_path(path))? else {
+        return Ok(None);
+    };
     String::from_utf8(file.content)
         .map(Some)
         .with_context(|| format!("`{}` is not valid UTF-8", path.display()))
@@ -208,7 +247,10 @@ fn read_token(token: &RegistrationToken) -> anyhow::Result<String> {
         None => "failed to read the token".to_owned(),
     })?;
     if text.is_empty() || text.contains(char::is_whitespace) {
-        return Err(CliError::usage("invalid registration token: it is empty or contains whitespace").into());
+        return Err(CliError::usage(
+            "invalid registration token: it is empty or contains whitespace",
+        )
+        .into());
     }
     Ok(text)
 }
@@ -223,7 +265,8 @@ fn warn_about_proxy_variable(args: &AgentInstallArgs, settings: &str) {
     let variable = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"]
         .into_iter()
         .find(|name| std::env::var(name).is_ok_and(|value| !value.is_empty()));
-    let is_configured = args.site.proxy.is_some() || settings.lines().any(|line| line.starts_with("proxy:"));
+    let is_configured =
+        args.site.proxy.is_some() || settings.lines().any(|line| line.starts_with("proxy:"));
     if let Some(variable) = variable.filter(|_| !is_configured) {
         print_stderr(format_args!(
             "warning: the service does not inherit {variable}; pass --proxy if the agent needs a proxy to reach the gateway"

@@ -59,7 +59,9 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
-    let Err(error) = cli::dispatch::run(cli) else { return Exit::Success.into() };
+    let Err(error) = cli::dispatch::run(cli) else {
+        return Exit::Success.into();
+    };
     if let Some(exit::ChildExitCode(code)) = error.downcast_ref() {
         return (*code).into();
     }
@@ -74,16 +76,20 @@ fn main() -> ExitCode {
 /// changed when it is merged into the config, and such a variable would count as unset.
 fn find_non_utf8_input() -> Option<String> {
     // Arguments after `--` belong to another program.
-    let mut arguments = env::args_os().skip(1).take_while(|argument| argument != "--");
+    let mut arguments = env::args_os()
+        .skip(1)
+        .take_while(|argument| argument != "--");
     if let Some(index) = arguments.position(|argument| argument.to_str().is_none()) {
         return Some(format!("argument {}", index + 1));
     }
     let invalid = env::vars_os().filter(|(_, value)| value.to_str().is_none());
-    let name = invalid.filter_map(|(name, _)| name.into_string().ok()).find(|name| {
-        name.starts_with("WARREN_")
-            || name.starts_with("OTEL_")
-            || name.to_ascii_uppercase().ends_with("_PROXY")
-    })?;
+    let name = invalid
+        .filter_map(|(name, _)| name.into_string().ok())
+        .find(|name| {
+            name.starts_with("WARREN_")
+                || name.starts_with("OTEL_")
+                || name.to_ascii_uppercase().ends_with("_PROXY")
+        })?;
     Some(format!("environment variable {name}"))
 }
 
@@ -94,7 +100,13 @@ fn ignore_empty_env_vars(command: Command) -> Command {
         value.is_some_and(|value| value.to_string_lossy().trim().is_empty())
     };
     command
-        .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
+        .mut_args(|arg| {
+            if is_empty(&arg) {
+                arg.env(Resettable::Reset)
+            } else {
+                arg
+            }
+        })
         .mut_subcommands(ignore_empty_env_vars)
 }
 
@@ -123,23 +135,32 @@ fn with_short_help(command: Command) -> Command {
     let command = command.mut_subcommands(with_short_help);
     let has_more = command.get_long_about().is_some()
         || command.has_subcommands()
-        || command.get_arguments().any(|arg| arg.get_long_help().is_some());
+        || command
+            .get_arguments()
+            .any(|arg| arg.get_long_help().is_some());
     if has_more {
         return command;
     }
-    let help = Arg::new("help").short('h').long("help").help("Print help").action(ArgAction::HelpShort);
+    let help = Arg::new("help")
+        .short('h')
+        .long("help")
+        .help("Print help")
+        .action(ArgAction::HelpShort);
     command.disable_help_flag(true).arg(help)
 }
 
 /// Builds the clap command with Warren's help and environment customizations.
 fn build_command() -> Command {
-    cli::help::with_sections(with_short_help(reject_empty_selectors(ignore_empty_env_vars(Cli::command()))))
+    cli::help::with_sections(with_short_help(reject_empty_selectors(
+        ignore_empty_env_vars(Cli::command()),
+    )))
 }
 
 /// Parses the arguments. If that fails or only prints help or the version, returns the code to exit with.
 fn parse_args(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
-    let parsed =
-        build_command().try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    let parsed = build_command()
+        .try_get_matches_from(arguments)
+        .and_then(|matches| Cli::from_arg_matches(&matches));
     parsed.map_err(|error| {
         // A failure to print does not change the exit code.
         let _ = error.print();

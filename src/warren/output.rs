@@ -71,14 +71,17 @@ impl<T> FromIterator<T> for RowList<T> {
 /// Returns whether `stream` is a terminal and styling is not disabled by `NO_COLOR` or `TERM=dumb`.
 pub(crate) fn supports_color(stream: &impl IsTerminal) -> bool {
     let is = |name, value: &str| env::var_os(name).is_some_and(|found| found == value);
-    let is_disabled = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is("TERM", "dumb");
+    let is_disabled =
+        env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is("TERM", "dumb");
     stream.is_terminal() && !is_disabled
 }
 
 /// Returns the terminal's width in columns, or `None` if stdout is not a terminal.
 fn terminal_width() -> Option<usize> {
     #[cfg(unix)]
-    let width = rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col));
+    let width = rustix::termios::tcgetwinsize(io::stdout())
+        .ok()
+        .map(|size| usize::from(size.ws_col));
     #[cfg(not(unix))]
     let width = None::<usize>;
     width.filter(|width| *width > 0)
@@ -94,9 +97,14 @@ impl OutputFormat {
     pub(crate) fn show<V: View>(self, view: &V) -> anyhow::Result<()> {
         match self {
             Self::Table | Self::Wide => {
-                let width = if self == Self::Table { terminal_width() } else { None };
+                let width = if self == Self::Table {
+                    terminal_width()
+                } else {
+                    None
+                };
                 let stdout = io::stdout();
-                let page = TextPage::new(stdout.is_terminal()).disable_bold_if(!supports_color(&stdout));
+                let page =
+                    TextPage::new(stdout.is_terminal()).disable_bold_if(!supports_color(&stdout));
                 let mut page = page.with_width(width);
                 view.render(&mut page);
                 write_stdout(&page.finish())
@@ -122,10 +130,12 @@ impl OutputFormat {
 
     fn print_serialized<V: Serialize>(self, value: &V) -> anyhow::Result<()> {
         let text = match self {
-            Self::Yaml => serde_saphyr::to_string(value).context("failed to format the output as YAML")?,
+            Self::Yaml => {
+                serde_saphyr::to_string(value).context("failed to format the output as YAML")?
+            }
             Self::Table | Self::Wide | Self::Json => {
-                let text =
-                    serde_json::to_string_pretty(value).context("failed to format the output as JSON")?;
+                let text = serde_json::to_string_pretty(value)
+                    .context("failed to format the output as JSON")?;
                 escape_control_chars(&text).into_owned()
             }
         };
@@ -136,26 +146,45 @@ impl OutputFormat {
 /// Prints `text` to stdout with a trailing newline. Control characters are escaped only on a terminal. If
 /// stdout is closed, returns an error that makes the process exit with code 0.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
-    if io::stdout().is_terminal() { write_stdout(&escape_control_chars(text)) } else { write_stdout(text) }
+    if io::stdout().is_terminal() {
+        write_stdout(&escape_control_chars(text))
+    } else {
+        write_stdout(text)
+    }
 }
 
 fn write_stdout(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
-    let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-    let written = out.write_all(text.as_bytes()).and_then(|()| out.write_all(end.as_bytes()));
-    written.and_then(|()| out.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => CliError::new(Exit::Success, "stdout was closed").into(),
-        _ => anyhow::Error::new(error).context("failed to write to stdout"),
-    })
+    let end = if text.is_empty() || text.ends_with('\n') {
+        ""
+    } else {
+        "\n"
+    };
+    let written = out
+        .write_all(text.as_bytes())
+        .and_then(|()| out.write_all(end.as_bytes()));
+    written
+        .and_then(|()| out.flush())
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::BrokenPipe => CliError::new(Exit::Success, "stdout was closed").into(),
+            _ => anyhow::Error::new(error).context("failed to write to stdout"),
+        })
 }
 
 /// Prints a line to stderr, with control characters escaped. Write errors are ignored.
 pub(crate) fn print_stderr(message: impl fmt::Display) {
-    let _ = writeln!(io::stderr().lock(), "{}", escape_control_chars(&message.to_string()));
+    let _ = writeln!(
+        io::stderr().lock(),
+        "{}",
+        escape_control_chars(&message.to_string())
+    );
 }
 
 /// Prompts for confirmation. Returns `non_interactive_default` if stdin is not a terminal.
-pub(crate) fn confirm(question: impl fmt::Display, non_interactive_default: bool) -> anyhow::Result<bool> {
+pub(crate) fn confirm(
+    question: impl fmt::Display,
+    non_interactive_default: bool,
+) -> anyhow::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(non_interactive_default);
     }

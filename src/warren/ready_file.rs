@@ -17,9 +17,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Removes the ready file if it exists, such as a stale one from a previous run.
 pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("failed to remove stale ready file `{}`", path.display()))
-        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
+            .with_context(|| format!("failed to remove stale ready file `{}`", path.display())),
         _ => Ok(()),
     }
 }
@@ -37,13 +36,19 @@ pub(crate) fn write(path: &Path, contents: &impl Serialize) -> anyhow::Result<()
 }
 
 /// Like [`write()`], but keeps trying while the disk is full or read-only, which must not stop a server.
-pub(crate) async fn write_when_possible(path: &Path, contents: &impl Serialize) -> anyhow::Result<()> {
+pub(crate) async fn write_when_possible(
+    path: &Path,
+    contents: &impl Serialize,
+) -> anyhow::Result<()> {
     let mut has_warned = false;
     loop {
         match write(path, contents) {
             Err(error) if is_unwritable(&error) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!(error = format!("{error:#}"), "failed to update the ready file, retrying");
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to update the ready file, retrying"
+                    );
                 }
             }
             result => return result,
@@ -55,7 +60,9 @@ pub(crate) async fn write_when_possible(path: &Path, contents: &impl Serialize) 
 /// Whether an error from this module means that the file's directory exists but cannot be written.
 pub(crate) fn is_unwritable(error: &anyhow::Error) -> bool {
     let cause = error.downcast_ref::<io::Error>();
-    cause.is_some_and(|cause| is_disk_unwritable(cause) || cause.kind() == io::ErrorKind::PermissionDenied)
+    cause.is_some_and(|cause| {
+        is_disk_unwritable(cause) || cause.kind() == io::ErrorKind::PermissionDenied
+    })
 }
 
 /// Returns a temporary path in the same directory that is unique to this process.
@@ -82,7 +89,11 @@ mod tests {
         write(&path, &json!({"id": "gwy-1", "metrics": null})).unwrap();
         let read: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
         assert_eq!(read["id"], "gwy-1");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "no temporary file remains"
+        );
     }
 
     #[test]

@@ -19,12 +19,16 @@ pub(crate) fn run_server<T>(
         ThreadCount::for_cpus(cpus)
     });
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(threads.count()).event_interval(EVENT_INTERVAL);
+    builder
+        .worker_threads(threads.count())
+        .event_interval(EVENT_INTERVAL);
     builder.enable_all().build()?.block_on(server)
 }
 
 /// Runs a CLI command to completion.
-pub(crate) fn run_command<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(crate) fn run_command<T>(
+    command: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     Runtime::new()?.block_on(command)
 }
 

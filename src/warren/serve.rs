@@ -37,7 +37,10 @@ use hot_restart::RestartStatus;
 fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
     match path.map_or(Ok(()), ready_file::remove) {
         Err(error) if ready_file::is_unwritable(&error) => {
-            tracing::warn!(error = format!("{error:#}"), "failed to update the ready file");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to update the ready file"
+            );
             Ok(())
         }
         result => result,
@@ -59,14 +62,21 @@ fn start_metrics_server(
     trusted_proxies: Option<TrustedProxies>,
     restart: RestartStatus,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
-    let Some(address) = address else { return Ok((None, None)) };
+    let Some(address) = address else {
+        return Ok((None, None));
+    };
     let mut server = MetricsServer::bind(address)?;
     server.trusted_proxies = trusted_proxies;
     server.restart = restart;
-    Ok((Some(server.address), Some(server.serve(telemetry.clone(), conditions, site))))
+    Ok((
+        Some(server.address),
+        Some(server.serve(telemetry.clone(), conditions, site)),
+    ))
 }
 
 /// Reads an environment variable, treating an empty value as unset.
 pub(crate) fn nonempty_env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.trim().is_empty())
+    std::env::var(name)
+        .ok()
+        .filter(|value| !value.trim().is_empty())
 }

@@ -24,7 +24,10 @@ pub(crate) use windows::{request_shutdown, survive_interrupts};
 pub(crate) enum ShutdownMode {
     /// Drain sessions first. A second such request counts as [`ShutdownMode::Immediate`].
     Drain,
-    #[cfg_attr(unix, expect(dead_code, reason = "only Windows requests an immediate stop"))]
+    #[cfg_attr(
+        unix,
+        expect(dead_code, reason = "only Windows requests an immediate stop")
+    )]
     Immediate,
 }
 
@@ -60,7 +63,11 @@ impl ShutdownSignals {
         let (sender, reload) = mpsc::channel(1);
         tokio::spawn(handle_shutdown(shutdowns, drain.clone(), stop.clone()));
         tokio::spawn(forward_reloads(reloads, sender));
-        Ok(Self { drain, stop, reload })
+        Ok(Self {
+            drain,
+            stop,
+            reload,
+        })
     }
 
     /// Stops the process immediately when `stdin` closes, which happens when the parent process exits.
@@ -76,7 +83,11 @@ impl ShutdownSignals {
     }
 }
 
-async fn handle_shutdown(mut shutdowns: ShutdownListener, drain: CancellationToken, stop: CancellationToken) {
+async fn handle_shutdown(
+    mut shutdowns: ShutdownListener,
+    drain: CancellationToken,
+    stop: CancellationToken,
+) {
     if shutdowns.next().await == ShutdownMode::Drain {
         tracing::info!("draining before shutdown; send a second signal to stop immediately");
         drain.cancel();

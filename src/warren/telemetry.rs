@@ -28,8 +28,10 @@ pub(crate) mod otlp;
 pub(crate) mod status_page;
 
 /// Histogram buckets, ranging from a loopback round trip to the longest timeout.
-const BUCKETS_SECONDS: [f64; 16] =
-    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
+const BUCKETS_SECONDS: [f64; 16] = [
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
+    60.0,
+];
 /// With [`GaugeRetention::ExpireWhenIdle`], gauges that have not been set for this long are removed.
 const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Default log levels for noisy libraries, which the user's filter can override. openraft warns about every
@@ -71,24 +73,37 @@ impl Telemetry {
         let already_initialized =
             |error| CliError::usage("logging is already initialized").with_source(error);
         let base = parse_filter(filter)?;
-        let (buffer, buffer_filter) =
-            buffer.map(|buffer| log_buffer_layer::build_layer(buffer, filter)).unzip();
+        let (buffer, buffer_filter) = buffer
+            .map(|buffer| log_buffer_layer::build_layer(buffer, filter))
+            .unzip();
         let (filter, handle) = reload::Layer::new(base);
         let lines = log_writer::LogWriter::start(output());
-        let layer = fmt::layer().with_writer(lines.writer.clone()).log_internal_errors(false);
+        let layer = fmt::layer()
+            .with_writer(lines.writer.clone())
+            .log_internal_errors(false);
         let layer = match format {
             LogFormat::Text => layer.with_ansi(supports_color(&io::stderr())).boxed(),
             LogFormat::Json => layer.json().flatten_event(true).boxed(),
         };
         let layer = layer.with_filter(filter);
-        tracing_subscriber::registry().with(layer).with(buffer).try_init().map_err(already_initialized)?;
+        tracing_subscriber::registry()
+            .with(layer)
+            .with(buffer)
+            .try_init()
+            .map_err(already_initialized)?;
         if *Timing::current() != Timing::DEFAULT {
             tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
         }
         let prometheus = gauges.map(install_recorder).transpose()?;
         let data_dir = data_dir.to_owned();
         let log_writer = Some(Arc::new(lines));
-        Ok(Self { filter: handle, buffer_filter, prometheus, data_dir, log_writer })
+        Ok(Self {
+            filter: handle,
+            buffer_filter,
+            prometheus,
+            data_dir,
+            log_writer,
+        })
     }
 
     /// Replaces the log filter.
@@ -104,10 +119,14 @@ impl Telemetry {
 
     /// Renders all metrics in the Prometheus text format.
     pub(crate) fn render_metrics(&self) -> String {
-        let Some(prometheus) = &self.prometheus else { return String::new() };
+        let Some(prometheus) = &self.prometheus else {
+            return String::new();
+        };
         let cpu = metrics_catalog::record_process_metrics(&self.data_dir);
         metrics_catalog::record_dropped_log_lines(
-            self.log_writer.as_deref().map_or(0, log_writer::LogWriter::dropped_lines),
+            self.log_writer
+                .as_deref()
+                .map_or(0, log_writer::LogWriter::dropped_lines),
         );
         strip_nan_samples(&prometheus.render()) + &cpu
     }
@@ -125,7 +144,13 @@ impl Telemetry {
     pub(crate) fn detached() -> Self {
         let (_, filter) = reload::Layer::new(EnvFilter::new("off"));
         let prometheus = Some(recorder_builder().build_recorder().handle());
-        Self { filter, buffer_filter: None, prometheus, data_dir: PathBuf::from("."), log_writer: None }
+        Self {
+            filter,
+            buffer_filter: None,
+            prometheus,
+            data_dir: PathBuf::from("."),
+            log_writer: None,
+        }
     }
 }
 
@@ -140,7 +165,10 @@ fn output() -> log_file::LogFileWriter {
 /// Removes NaN samples. The recorder cannot delete a gauge, so obsolete ones are set to NaN, which would
 /// break any sum over them.
 fn strip_nan_samples(rendered: &str) -> String {
-    rendered.split_inclusive('\n').filter(|line| !line.trim_end().ends_with(" NaN")).collect()
+    rendered
+        .split_inclusive('\n')
+        .filter(|line| !line.trim_end().ends_with(" NaN"))
+        .collect()
 }
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, CliError> {
@@ -184,7 +212,10 @@ mod tests {
         assert!(parse_filter("info").is_ok());
         assert!(parse_filter("warn,openraft=debug").is_ok());
         let message = parse_filter("info,warren=loud").unwrap_err().to_string();
-        assert!(message.starts_with("invalid log filter `info,warren=loud`"), "{message}");
+        assert!(
+            message.starts_with("invalid log filter `info,warren=loud`"),
+            "{message}"
+        );
     }
 
     #[test]
@@ -204,9 +235,19 @@ mod tests {
     #[test]
     fn cpu_time_is_a_fractional_counter() {
         let text = Telemetry::detached().render_metrics();
-        let (_, cpu) = text.split_once("# TYPE process_cpu_seconds_total counter\n").unwrap();
-        let value = cpu.lines().next().unwrap().strip_prefix("process_cpu_seconds_total ").unwrap();
-        assert!(value.contains('.') && value.parse::<f64>().is_ok(), "{text}");
+        let (_, cpu) = text
+            .split_once("# TYPE process_cpu_seconds_total counter\n")
+            .unwrap();
+        let value = cpu
+            .lines()
+            .next()
+            .unwrap()
+            .strip_prefix("process_cpu_seconds_total ")
+            .unwrap();
+        assert!(
+            value.contains('.') && value.parse::<f64>().is_ok(),
+            "{text}"
+        );
     }
 
     #[test]
@@ -217,7 +258,10 @@ mod tests {
             ::metrics::gauge!("warren_x", "group" => "here").set(1.0);
         });
         let text = strip_nan_samples(&recorder.handle().render());
-        assert!(!text.contains("gone") && text.contains(r#"warren_x{group="here"} 1"#), "{text}");
+        assert!(
+            !text.contains("gone") && text.contains(r#"warren_x{group="here"} 1"#),
+            "{text}"
+        );
     }
 
     #[test]
@@ -232,14 +276,22 @@ mod tests {
         let shown = std::time::Instant::now();
         while shown.elapsed() < Duration::from_millis(2) {}
         let later = recorder.handle().render();
-        assert!(!later.contains("gone") && later.contains("warren_y_total 1"), "{later}");
+        assert!(
+            !later.contains("gone") && later.contains("warren_y_total 1"),
+            "{later}"
+        );
     }
 
     #[test]
     fn durations_are_exported_as_histograms() {
         let recorder = recorder_builder().build_recorder();
-        ::metrics::with_local_recorder(&recorder, || ::metrics::histogram!("warren_x_seconds").record(0.2));
+        ::metrics::with_local_recorder(&recorder, || {
+            ::metrics::histogram!("warren_x_seconds").record(0.2)
+        });
         let text = recorder.handle().render();
-        assert!(text.contains(r#"warren_x_seconds_bucket{le="0.25"} 1"#), "{text}");
+        assert!(
+            text.contains(r#"warren_x_seconds_bucket{le="0.25"} 1"#),
+            "{text}"
+        );
     }
 }

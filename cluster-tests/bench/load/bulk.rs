@@ -37,25 +37,42 @@ impl BulkStreams {
     ) -> io::Result<Self> {
         let request = match direction {
             Direction::Up => SessionRequest::Upload,
-            Direction::Down => SessionRequest::Download { millis: duration.as_millis() as u32, rate },
+            Direction::Down => SessionRequest::Download {
+                millis: duration.as_millis() as u32,
+                rate,
+            },
         };
         let mut sockets = Vec::with_capacity(count);
         for _ in 0..count {
             sockets.push(open_session(address, request).await?);
         }
-        Ok(Self { sockets, direction, duration, rate })
+        Ok(Self {
+            sockets,
+            direction,
+            duration,
+            rate,
+        })
     }
 
     /// Runs all transfers and reports the bytes received and the time until the slowest stream finished.
     pub(super) async fn run(self) -> io::Result<Value> {
-        let Self { sockets, direction, duration, rate } = self;
+        let Self {
+            sockets,
+            direction,
+            duration,
+            rate,
+        } = self;
         let start = Instant::now();
         let mut tasks = JoinSet::new();
         for socket in sockets {
             tasks.spawn(async move {
-                let transferred =
-                    timeout(duration + IO_TIMEOUT, run_stream(socket, direction, duration, rate)).await;
-                let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "a bulk stream timed out");
+                let transferred = timeout(
+                    duration + IO_TIMEOUT,
+                    run_stream(socket, direction, duration, rate),
+                )
+                .await;
+                let timed_out =
+                    || io::Error::new(io::ErrorKind::TimedOut, "a bulk stream timed out");
                 Ok::<_, io::Error>((transferred.map_err(|_| timed_out())??, start.elapsed()))
             });
         }
@@ -91,7 +108,9 @@ async fn run_stream(
             if received == sent {
                 Ok(received)
             } else {
-                Err(invalid_data(format!("the target received {received} of {sent} bytes")))
+                Err(invalid_data(format!(
+                    "the target received {received} of {sent} bytes"
+                )))
             }
         }
         Direction::Down => {

@@ -28,16 +28,26 @@ pub(super) async fn run(address: SocketAddr, sessions: usize) -> Result<Value> {
         println!("{SESSIONS_OPEN_LINE}");
     }
     let mut line = String::new();
-    BufReader::new(tokio::io::stdin()).read_line(&mut line).await?;
+    BufReader::new(tokio::io::stdin())
+        .read_line(&mut line)
+        .await?;
 
     let probes = sockets.into_iter().map(|mut socket| {
-        with_permit(permits.clone(), async move { round_trip(&mut socket, &[b'i'; MESSAGE_SIZE]).await })
+        with_permit(permits.clone(), async move {
+            round_trip(&mut socket, &[b'i'; MESSAGE_SIZE]).await
+        })
     });
-    let answered = join_all(probes).await.context("probing idle sessions")?.len();
+    let answered = join_all(probes)
+        .await
+        .context("probing idle sessions")?
+        .len();
     Ok(json!({"sessions": sessions, "answered": answered}))
 }
 
-async fn with_permit<T>(permits: Arc<Semaphore>, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_permit<T>(
+    permits: Arc<Semaphore>,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     let _permit = permits.acquire_owned().await.map_err(io::Error::other)?;
     step.await
 }

@@ -49,7 +49,11 @@ impl InteractiveCallers {
     pub(super) async fn open(address: SocketAddr, count: usize) -> io::Result<Self> {
         let mut sockets = Vec::with_capacity(count);
         for _ in 0..count {
-            sockets.push(open_session(address, SessionRequest::Echo).await?.into_std()?);
+            sockets.push(
+                open_session(address, SessionRequest::Echo)
+                    .await?
+                    .into_std()?,
+            );
         }
         Ok(Self(sockets))
     }
@@ -63,16 +67,26 @@ impl InteractiveCallers {
             messages: ((WARM_UP + duration).as_secs_f64() * rate) as u64,
             callers: self.0.len() as u64,
         };
-        let writers: Vec<_> = self.0.iter().map(Blocking::try_clone).collect::<io::Result<_>>()?;
+        let writers: Vec<_> = self
+            .0
+            .iter()
+            .map(Blocking::try_clone)
+            .collect::<io::Result<_>>()?;
         // Both run on separate threads, so that they do not wait for this process's bulk copies.
         let sender = run_in_thread(move || send_messages(&writers, schedule));
         let reader = run_in_thread(move || {
-            let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+            let runtime = runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
             runtime.block_on(collect_latencies(self.0, schedule))
         });
         let (sent, received) = tokio::join!(sender, reader);
         sent.context("the sender")?.context("sending messages")?;
-        Ok(Latencies::new(received.context("the reader")?.context("waiting for answers")?))
+        Ok(Latencies::new(
+            received
+                .context("the reader")?
+                .context("waiting for answers")?,
+        ))
     }
 }
 
@@ -88,7 +102,11 @@ impl SendSchedule {
 )]
 fn send_messages(sockets: &[Blocking], schedule: SendSchedule) -> io::Result<()> {
     for message in 0..schedule.messages {
-        thread::sleep(schedule.due_at(message).saturating_duration_since(Instant::now()));
+        thread::sleep(
+            schedule
+                .due_at(message)
+                .saturating_duration_since(Instant::now()),
+        );
         let mut bytes = [b'm'; MESSAGE_SIZE];
         bytes[..8].copy_from_slice(&message.to_be_bytes());
         let mut socket = &sockets[(message % schedule.callers) as usize];
@@ -96,7 +114,9 @@ fn send_messages(sockets: &[Blocking], schedule: SendSchedule) -> io::Result<()>
         while !remaining.is_empty() {
             match socket.write(remaining) {
                 Ok(written) => remaining = &remaining[written..],
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(RETRY_DELAY),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    thread::sleep(RETRY_DELAY)
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -104,7 +124,10 @@ fn send_messages(sockets: &[Blocking], schedule: SendSchedule) -> io::Result<()>
     Ok(())
 }
 
-async fn collect_latencies(sockets: Vec<Blocking>, schedule: SendSchedule) -> io::Result<Vec<Duration>> {
+async fn collect_latencies(
+    sockets: Vec<Blocking>,
+    schedule: SendSchedule,
+) -> io::Result<Vec<Duration>> {
     let mut callers = JoinSet::new();
     for (caller, socket) in (0..).zip(sockets) {
         callers.spawn(read_replies(TcpStream::from_std(socket)?, caller, schedule));
@@ -127,7 +150,12 @@ async fn read_replies(
     let mut reply = [0; MESSAGE_SIZE];
     for message in (caller..schedule.messages).step_by(schedule.callers as usize) {
         let read = timeout_at(deadline, socket.read_exact(&mut reply)).await;
-        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer to message {message}"));
+        let timed_out = || {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no answer to message {message}"),
+            )
+        };
         read.map_err(|_| timed_out())??;
         if reply[..8] != message.to_be_bytes() {
             return Err(invalid_data(format!("wrong response to message {message}")));
@@ -142,7 +170,14 @@ async fn read_replies(
 
 /// Starts an unlimited download and reads it at 10 KB/s until the process exits.
 pub(super) async fn spawn_slow_reader(address: SocketAddr) -> io::Result<()> {
-    let mut socket = open_session(address, SessionRequest::Download { millis: u32::MAX, rate: 0 }).await?;
+    let mut socket = open_session(
+        address,
+        SessionRequest::Download {
+            millis: u32::MAX,
+            rate: 0,
+        },
+    )
+    .await?;
     socket.write_u8(GO).await?;
     tokio::spawn(async move {
         let mut ticks = interval(Duration::from_millis(100));
@@ -160,5 +195,7 @@ pub(super) async fn spawn_slow_reader(address: SocketAddr) -> io::Result<()> {
 async fn run_in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let (result_tx, result_rx) = oneshot::channel();
     thread::Builder::new().spawn(move || drop(result_tx.send(work())))?;
-    result_rx.await.map_err(|_| anyhow!("a thread of the load has panicked"))
+    result_rx
+        .await
+        .map_err(|_| anyhow!("a thread of the load has panicked"))
 }

@@ -14,7 +14,11 @@ use crate::{stats::Latencies, wire::SessionRequest};
 
 const WARM_UP: Duration = Duration::from_millis(300);
 
-pub(super) async fn run(address: SocketAddr, sessions: usize, duration: Duration) -> io::Result<Value> {
+pub(super) async fn run(
+    address: SocketAddr,
+    sessions: usize,
+    duration: Duration,
+) -> io::Result<Value> {
     let mut sockets = Vec::with_capacity(sessions);
     for _ in 0..sessions {
         sockets.push(open_session(address, SessionRequest::Echo).await?);
@@ -22,14 +26,20 @@ pub(super) async fn run(address: SocketAddr, sessions: usize, duration: Duration
     let window_start = Instant::now() + WARM_UP;
     let mut tasks = JoinSet::new();
     for socket in sockets {
-        tasks.spawn(measure_session(socket, window_start, window_start + duration));
+        tasks.spawn(measure_session(
+            socket,
+            window_start,
+            window_start + duration,
+        ));
     }
     let mut latencies = Vec::new();
     while let Some(joined) = tasks.join_next().await {
         latencies.extend(joined.map_err(io::Error::other)??);
     }
     let latencies = Latencies::new(latencies);
-    Ok(json!({"per_s": latencies.count() as f64 / duration.as_secs_f64(), "times": latencies.to_json()}))
+    Ok(
+        json!({"per_s": latencies.count() as f64 / duration.as_secs_f64(), "times": latencies.to_json()}),
+    )
 }
 
 /// Returns the latencies of the requests that started within the measurement window.

@@ -8,7 +8,12 @@ pub(super) const PEER: Peer = Peer {
     name: "direct",
     description: "TCP without a tunnel, no encryption",
     encrypted: false,
-    find: |_| Ok(PeerBinaries { version: "kernel".into(), ..PeerBinaries::default() }),
+    find: |_| {
+        Ok(PeerBinaries {
+            version: "kernel".into(),
+            ..PeerBinaries::default()
+        })
+    },
     start,
 };
 

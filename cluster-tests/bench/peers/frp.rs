@@ -29,7 +29,10 @@ pub(super) const NO_MUX: Peer = Peer {
 fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let programs = vec![tools.find("frps")?, tools.find("frpc")?];
     tools.find("openssl")?;
-    Ok(PeerBinaries { version: format!("frp {}", program_version(&programs[0], &["--version"])?), programs })
+    Ok(PeerBinaries {
+        version: format!("frp {}", program_version(&programs[0], &["--version"])?),
+        programs,
+    })
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv, mux: bool) -> Result<RunningPeer> {
@@ -82,7 +85,11 @@ fn start(tool: &PeerBinaries, env: &BenchEnv, mux: bool) -> Result<RunningPeer> 
         ),
     )?;
     let spawn = |program: usize, name: &str, config: &str| {
-        ChildProcess::start(name, Command::new(&tool.programs[program]).args(["-c", config]), env.path())
+        ChildProcess::start(
+            name,
+            Command::new(&tool.programs[program]).args(["-c", config]),
+            env.path(),
+        )
     };
     let mut frps = spawn(0, "frps", &server)?;
     wait_for_listener(&mut frps, listen)?;

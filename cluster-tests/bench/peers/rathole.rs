@@ -23,20 +23,29 @@ pub(super) const PEER: Peer = Peer {
 fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let program = tools.find_or_build("rathole", |root: &Path| {
         let mut cargo = Command::new("cargo");
-        cargo.args(["install", "rathole", "--version", VERSION, "--root"]).arg(root);
+        cargo
+            .args(["install", "rathole", "--version", VERSION, "--root"])
+            .arg(root);
         cargo
     })?;
     tools.find("openssl")?;
     let output = String::from_utf8(Command::new(&program).arg("--version").output()?.stdout)?;
-    let version = output.lines().find_map(|line| line.strip_prefix("Build Version:")).unwrap_or("unknown");
+    let version = output
+        .lines()
+        .find_map(|line| line.strip_prefix("Build Version:"))
+        .unwrap_or("unknown");
     let version = format!("rathole {}", version.trim());
-    Ok(PeerBinaries { programs: vec![program], version })
+    Ok(PeerBinaries {
+        programs: vec![program],
+        version,
+    })
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     let tls = env.create_certificate()?;
     let openssl = env.openssl.as_deref().context("no openssl")?;
-    let export = "pkcs12 -export -passout pass:bench -inkey key.pem -in certificate.pem -out identity.pfx";
+    let export =
+        "pkcs12 -export -passout pass:bench -inkey key.pem -in certificate.pem -out identity.pfx";
     tools::run(openssl, &export.split(' ').collect::<Vec<_>>(), env.path())?;
     let identity = env.path().join("identity.pfx");
 
@@ -82,7 +91,10 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     )?;
     let spawn = |role: &str, config: &str| {
         let mut command = Command::new(&tool.programs[0]);
-        command.env("RUST_LOG", "warn").arg(format!("--{role}")).arg(config);
+        command
+            .env("RUST_LOG", "warn")
+            .arg(format!("--{role}"))
+            .arg(config);
         ChildProcess::start(&format!("rathole-{role}"), &mut command, env.path())
     };
     let mut server = spawn("server", &server)?;

@@ -22,7 +22,10 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let program = tools.find("stunnel")?;
     tools.find("openssl")?;
     let version = program_version(&program, &["-version"])?;
-    Ok(PeerBinaries { programs: vec![program], version })
+    Ok(PeerBinaries {
+        programs: vec![program],
+        version,
+    })
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
@@ -49,9 +52,18 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
         ),
     )?;
     let spawn = |name: &str, config: &str| {
-        ChildProcess::start(name, Command::new(&tool.programs[0]).arg(config), env.path())
+        ChildProcess::start(
+            name,
+            Command::new(&tool.programs[0]).arg(config),
+            env.path(),
+        )
     };
     let mut target_side = spawn("stunnel-far", &target_side)?;
     wait_for_listener(&mut target_side, listen)?;
-    RunningPeer::from_processes(env, entry, spawn("stunnel-near", &caller_side)?, target_side)
+    RunningPeer::from_processes(
+        env,
+        entry,
+        spawn("stunnel-near", &caller_side)?,
+        target_side,
+    )
 }

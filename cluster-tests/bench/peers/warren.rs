@@ -24,8 +24,15 @@ pub(super) const PEER: Peer = Peer {
     encrypted: true,
     find: |_| {
         let program = warren_binary().to_owned();
-        let version = format!("{}, {}", program_version(&program, &["--version"])?, source_commit());
-        Ok(PeerBinaries { version, programs: vec![program] })
+        let version = format!(
+            "{}, {}",
+            program_version(&program, &["--version"])?,
+            source_commit()
+        );
+        Ok(PeerBinaries {
+            version,
+            programs: vec![program],
+        })
     },
     start,
 };
@@ -35,9 +42,13 @@ pub(super) const BASELINE: Peer = Peer {
     description: "the same with the program that WARREN_BEFORE names",
     encrypted: true,
     find: |_| {
-        let program =
-            PathBuf::from(env::var_os("WARREN_BEFORE").context("WARREN_BEFORE names no earlier build")?);
-        Ok(PeerBinaries { version: program_version(&program, &["--version"])?, programs: vec![program] })
+        let program = PathBuf::from(
+            env::var_os("WARREN_BEFORE").context("WARREN_BEFORE names no earlier build")?,
+        );
+        Ok(PeerBinaries {
+            version: program_version(&program, &["--version"])?,
+            programs: vec![program],
+        })
     },
     start,
 };
@@ -48,10 +59,17 @@ fn source_commit() -> String {
         return "WARREN_BIN, commit unknown".into();
     }
     let describe = ["describe", "--always", "--dirty", "--exclude", "*"];
-    let output = Command::new("git").arg("-C").arg(env!("CARGO_MANIFEST_DIR")).args(describe).output();
+    let output = Command::new("git")
+        .arg("-C")
+        .arg(env!("CARGO_MANIFEST_DIR"))
+        .args(describe)
+        .output();
     let commit = output.ok().filter(|output| output.status.success());
     let commit = commit.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    commit.map_or_else(|| "commit unknown".into(), |commit| format!("commit {commit}"))
+    commit.map_or_else(
+        || "commit unknown".into(),
+        |commit| format!("commit {commit}"),
+    )
 }
 
 fn start(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> {
@@ -66,10 +84,19 @@ fn start_site(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> 
     let gateway = bench_env.route_to(site.listen_addr())?;
     for number in 1..=AGENTS {
         let name = format!("agent-{number}");
-        let mut args: Vec<String> =
-            ["agent", "--peer-listen", "127.0.0.1:0", "--name", &name].map(String::from).to_vec();
-        args.extend(["--data-dir".into(), site.path(&name).join("data").display().to_string()]);
-        args.extend(["--token".into(), site.create_token(&[]), "--ca".into(), site.ca_path()]);
+        let mut args: Vec<String> = ["agent", "--peer-listen", "127.0.0.1:0", "--name", &name]
+            .map(String::from)
+            .to_vec();
+        args.extend([
+            "--data-dir".into(),
+            site.path(&name).join("data").display().to_string(),
+        ]);
+        args.extend([
+            "--token".into(),
+            site.create_token(&[]),
+            "--ca".into(),
+            site.ca_path(),
+        ]);
         args.extend(["--gateway".into(), format!("https://{gateway}")]);
         args.extend(["--tunnels".into(), TUNNELS.to_string()]);
         if bench_env.server.is_some() {
@@ -78,35 +105,70 @@ fn start_site(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> 
                 bench_env.write_file("password", PASSWORD)?,
                 bench_env.target()
             );
-            args.extend(["--config".into(), bench_env.write_file(&format!("{name}.yaml"), &secrets)?]);
+            args.extend([
+                "--config".into(),
+                bench_env.write_file(&format!("{name}.yaml"), &secrets)?,
+            ]);
         }
         let mut agent = site.launch_agent_in(&program, &name, args);
         agent.process.wait_ready();
         site.agents.push(agent);
     }
     site.wait_for_members(AGENTS);
-    eventually("every member has its tunnels", Duration::from_secs(30), || {
-        let status = site.status();
-        let members = status["members"].as_array()?;
-        members.iter().all(|member| member["tunnels"] == TUNNELS).then_some(())
-    });
-    let (listen_addr, password) = match bench_env.server.as_ref().map(|server| &server.resource_args) {
-        None => (site.create_resource("bench", bench_env.target()), String::new()),
+    eventually(
+        "every member has its tunnels",
+        Duration::from_secs(30),
+        || {
+            let status = site.status();
+            let members = status["members"].as_array()?;
+            members
+                .iter()
+                .all(|member| member["tunnels"] == TUNNELS)
+                .then_some(())
+        },
+    );
+    let (listen_addr, password) = match bench_env
+        .server
+        .as_ref()
+        .map(|server| &server.resource_args)
+    {
+        None => (
+            site.create_resource("bench", bench_env.target()),
+            String::new(),
+        ),
         Some([flag, value]) => {
             let entry = site.create_resource_with("bench", bench_env.target(), &[flag, value]);
             let caller = site.run_json(&["callers", "create", "bench", "--allow", "site/bench"]);
-            (entry, caller["token"].as_str().context("the caller has no token")?.to_owned())
+            (
+                entry,
+                caller["token"]
+                    .as_str()
+                    .context("the caller has no token")?
+                    .to_owned(),
+            )
         }
     };
     let server = vec![site.gateway.pid()];
-    let client = site.agents.iter().map(|agent| agent.process.pid()).collect();
-    let mut running =
-        RunningPeer { listen_addr, password, server, client, children: Vec::new(), _site: Some(site) };
+    let client = site
+        .agents
+        .iter()
+        .map(|agent| agent.process.pid())
+        .collect();
+    let mut running = RunningPeer {
+        listen_addr,
+        password,
+        server,
+        client,
+        children: Vec::new(),
+        _site: Some(site),
+    };
     running.wait_until_ready(bench_env)?;
     Ok(running)
 }
 
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
-    owned.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked")
+    owned
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("it panicked")
 }

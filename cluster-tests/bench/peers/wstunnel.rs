@@ -10,14 +10,22 @@ use crate::{
     tools::{ToolFinder, program_version},
 };
 
-pub(super) const PEER: Peer =
-    Peer { name: "wstunnel", description: "-R tcp://, wss", encrypted: true, find, start };
+pub(super) const PEER: Peer = Peer {
+    name: "wstunnel",
+    description: "-R tcp://, wss",
+    encrypted: true,
+    find,
+    start,
+};
 
 fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let program = tools.find("wstunnel")?;
     tools.find("openssl")?;
     let version = program_version(&program, &["--version"])?;
-    Ok(PeerBinaries { programs: vec![program], version })
+    Ok(PeerBinaries {
+        programs: vec![program],
+        version,
+    })
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
@@ -30,7 +38,13 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
         ChildProcess::start(&format!("wstunnel-{role}"), &mut command, env.path())
     };
     let url = format!("wss://{listen}");
-    let tls = ["--tls-certificate", &cert.certificate, "--tls-private-key", &cert.key, &url];
+    let tls = [
+        "--tls-certificate",
+        &cert.certificate,
+        "--tls-private-key",
+        &cert.key,
+        &url,
+    ];
     let mut server = spawn("server", &tls)?;
     wait_for_listener(&mut server, listen)?;
     let remote = format!("tcp://{entry}:{}", env.target());

@@ -48,7 +48,11 @@ pub(super) struct CallerPath<'a> {
 impl CallerPath<'_> {
     /// Runs `work` at the callers' end of the link.
     pub(super) fn as_caller<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        if self.callers_are_remote { self.wan.run_remotely(work) } else { work() }
+        if self.callers_are_remote {
+            self.wan.run_remotely(work)
+        } else {
+            work()
+        }
     }
 }
 
@@ -56,15 +60,27 @@ impl WanSetup {
     /// Starts the setup in new namespaces, runs `work`, and stops everything.
     pub(super) fn run<T: Send>(&self, work: impl FnOnce(&CallerPath) -> T + Send) -> T {
         run_isolated(|| {
-            let wan = Wan::new(self.link, self.warren.map_or(Bbr::Unavailable, |warren| warren.bbr));
-            let callers_are_remote = self.warren.is_some_and(|warren| warren.entry == Entry::Connect);
+            let wan = Wan::new(
+                self.link,
+                self.warren.map_or(Bbr::Unavailable, |warren| warren.bbr),
+            );
+            let callers_are_remote = self
+                .warren
+                .is_some_and(|warren| warren.entry == Entry::Connect);
             let target = if callers_are_remote {
                 CountingTarget::start()
             } else {
                 wan.run_remotely(CountingTarget::start)
             };
-            let path = |address| CallerPath { wan: &wan, target: &target, address, callers_are_remote };
-            let Some(warren) = self.warren else { return work(&path(target.address)) };
+            let path = |address| CallerPath {
+                wan: &wan,
+                target: &target,
+                address,
+                callers_are_remote,
+            };
+            let Some(warren) = self.warren else {
+                return work(&path(target.address));
+            };
 
             let mut site = Site::builder().start();
             for number in 1..=warren.agents {
@@ -78,15 +94,21 @@ impl WanSetup {
             site.wait_for_members(warren.agents);
             let port = site.create_resource("bench", target.address);
             if warren.cap_percent > 0 {
-                let cap = format!("{:.0}kbit", self.link.megabits * 10.0 * f64::from(warren.cap_percent));
-                site.run(&["groups", "update", GROUP, "--bandwidth", &cap]).assert_success();
+                let cap = format!(
+                    "{:.0}kbit",
+                    self.link.megabits * 10.0 * f64::from(warren.cap_percent)
+                );
+                site.run(&["groups", "update", GROUP, "--bandwidth", &cap])
+                    .assert_success();
             }
             if !callers_are_remote {
                 return work(&path(port));
             }
             let mut connect = start_connect(&site, &wan);
             let ready = connect.wait_ready();
-            let listen = ready["endpoints"][0]["listen"].as_str().and_then(|listen| listen.parse().ok());
+            let listen = ready["endpoints"][0]["listen"]
+                .as_str()
+                .and_then(|listen| listen.parse().ok());
             work(&path(listen.expect("the ready file lists an endpoint")))
         })
     }
@@ -98,18 +120,47 @@ fn start_connect(site: &Site, wan: &Wan) -> Process {
     let resource = format!("{GROUP}/bench");
     let caller = site.run_json(&["callers", "create", "bench", "--allow", &resource]);
     let token = caller["token"].as_str().expect("a new caller has a token");
-    let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, &resource];
-    Process::start("connect", &site.path("connect"), &args.map(str::to_owned), &wan.launch_env())
+    let args = [
+        "connect", "--api", &url, "--ca", &ca, "--token", token, &resource,
+    ];
+    Process::start(
+        "connect",
+        &site.path("connect"),
+        &args.map(str::to_owned),
+        &wan.launch_env(),
+    )
 }
 
 impl fmt::Display for WanSetup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(WarrenSetup { entry, agents, bbr, cap_percent }) = self.warren else {
+        let Some(WarrenSetup {
+            entry,
+            agents,
+            bbr,
+            cap_percent,
+        }) = self.warren
+        else {
             return f.write_str("direct");
         };
-        let entry = if entry == Entry::Port { "port" } else { "connect" };
-        let bbr = if bbr == Bbr::Available { "BBR" } else { "no BBR" };
-        write!(f, "{entry}, {agents} agent{}, {bbr}", if agents == 1 { "" } else { "s" })?;
-        if cap_percent > 0 { write!(f, ", cap {cap_percent}%") } else { Ok(()) }
+        let entry = if entry == Entry::Port {
+            "port"
+        } else {
+            "connect"
+        };
+        let bbr = if bbr == Bbr::Available {
+            "BBR"
+        } else {
+            "no BBR"
+        };
+        write!(
+            f,
+            "{entry}, {agents} agent{}, {bbr}",
+            if agents == 1 { "" } else { "s" }
+        )?;
+        if cap_percent > 0 {
+            write!(f, ", cap {cap_percent}%")
+        } else {
+            Ok(())
+        }
     }
 }

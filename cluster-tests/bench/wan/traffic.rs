@@ -59,7 +59,10 @@ impl CountingTarget {
     pub(super) fn start() -> Self {
         let listener = TcpListener::bind((netns::local_ip(), 0)).expect("bind the target");
         let address = listener.local_addr().expect("a listener has an address");
-        let target = Self { address, transfers: Arc::default() };
+        let target = Self {
+            address,
+            transfers: Arc::default(),
+        };
         let transfers = target.transfers.clone();
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
@@ -80,12 +83,19 @@ impl CountingTarget {
     ) -> Transfer {
         let state = Arc::<TransferState>::default();
         let id = {
-            let mut transfers = self.transfers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut transfers = self
+                .transfers
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             transfers.push(state.clone());
             (transfers.len() - 1) as u64
         };
         let is_upload = direction == Direction::Up;
-        let request = [&[if is_upload { UPLOAD } else { DOWNLOAD }][..], &id.to_be_bytes()].concat();
+        let request = [
+            &[if is_upload { UPLOAD } else { DOWNLOAD }][..],
+            &id.to_be_bytes(),
+        ]
+        .concat();
         for _ in 0..streams {
             let state = state.clone();
             let request = request.clone();
@@ -104,8 +114,9 @@ fn serve(mut socket: TcpStream, transfers: &Mutex<Vec<Arc<TransferState>>>) -> i
         return io::copy(&mut &socket, &mut &socket).map(drop);
     }
     socket.read_exact(&mut id)?;
-    let state =
-        transfers.lock().unwrap_or_else(PoisonError::into_inner)[u64::from_be_bytes(id) as usize].clone();
+    let state = transfers.lock().unwrap_or_else(PoisonError::into_inner)
+        [u64::from_be_bytes(id) as usize]
+        .clone();
     state.run_stream(Ok(socket), kind == [DOWNLOAD]);
     Ok(())
 }
@@ -120,14 +131,20 @@ fn open_session(address: SocketAddr, request: &[u8]) -> io::Result<TcpStream> {
 impl TransferState {
     fn run_stream(&self, socket: io::Result<TcpStream>, is_sender: bool) {
         if let Err(error) = socket.and_then(|socket| self.move_data(socket, is_sender)) {
-            self.error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+            self.error
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get_or_insert(error);
         }
     }
 
     /// Runs until the stream fails or is aborted.
     fn move_data(&self, mut socket: TcpStream, is_sender: bool) -> io::Result<()> {
         SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
-        self.sockets.lock().unwrap_or_else(PoisonError::into_inner).push(socket.try_clone()?);
+        self.sockets
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(socket.try_clone()?);
         let mut buffer = vec![0; PATTERN_PERIOD];
         let mut offset = 0;
         loop {
@@ -158,7 +175,13 @@ impl Transfer {
 impl Drop for Transfer {
     /// Wakes the streams' threads, whose sockets are then reset.
     fn drop(&mut self) {
-        for socket in self.0.sockets.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        for socket in self
+            .0
+            .sockets
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .drain(..)
+        {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -167,16 +190,25 @@ impl Drop for Transfer {
 /// Opens an echo session and waits for its first response.
 pub(super) fn open_echo(address: SocketAddr) -> TcpStream {
     let mut socket = open_session(address, &[ECHO, 0]).expect("open an echo session");
-    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("set a timeout");
-    socket.read_exact(&mut [0]).expect("an echo session responds");
+    socket
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("set a timeout");
+    socket
+        .read_exact(&mut [0])
+        .expect("an echo session responds");
     socket
 }
 
 /// Sends ten requests per second between `start` and `end`, without waiting for responses. Each latency counts
 /// from the time when its request was due, which avoids coordinated omission.
-pub(super) fn time_requests(socket: TcpStream, start: Instant, end: Instant) -> JoinHandle<Vec<Duration>> {
-    let schedule =
-        (0..).map(move |number| start + REQUEST_INTERVAL * number).take_while(move |due| *due < end);
+pub(super) fn time_requests(
+    socket: TcpStream,
+    start: Instant,
+    end: Instant,
+) -> JoinHandle<Vec<Duration>> {
+    let schedule = (0..)
+        .map(move |number| start + REQUEST_INTERVAL * number)
+        .take_while(move |due| *due < end);
     thread::spawn(move || {
         thread::scope(|scope| {
             let mut writer = &socket;
@@ -185,11 +217,15 @@ pub(super) fn time_requests(socket: TcpStream, start: Instant, end: Instant) -> 
             scope.spawn(move || {
                 for due in sends {
                     sleep_until(due);
-                    writer.write_all(&[ECHO; MESSAGE_SIZE]).expect("send a request");
+                    writer
+                        .write_all(&[ECHO; MESSAGE_SIZE])
+                        .expect("send a request");
                 }
             });
             let time_response = |due: Instant| {
-                reader.read_exact(&mut [0; MESSAGE_SIZE]).expect("every request gets a response");
+                reader
+                    .read_exact(&mut [0; MESSAGE_SIZE])
+                    .expect("every request gets a response");
                 due.elapsed()
             };
             schedule.map(time_response).collect()

@@ -51,20 +51,39 @@ impl Workload {
         wait_until_idle(path.wan);
         let transfer = |address, streams| path.target.start_transfer(address, streams, direction);
         let values = path.as_caller(|| match self {
-            Self::Bulk1 => vec![("1 stream, MB/s", window.rates([&transfer(path.address, 1)])[0])],
-            Self::Bulk16 => vec![("16 streams, MB/s", window.rates([&transfer(path.address, 16)])[0])],
+            Self::Bulk1 => vec![(
+                "1 stream, MB/s",
+                window.rates([&transfer(path.address, 1)])[0],
+            )],
+            Self::Bulk16 => vec![(
+                "16 streams, MB/s",
+                window.rates([&transfer(path.address, 16)])[0],
+            )],
             Self::Share => {
                 let bulk = transfer(path.address, BACKGROUND_STREAMS);
                 let [bulk, competitor] = window.rates([&bulk, &transfer(path.target.address, 1)]);
                 vec![
                     ("competing flow, MB/s", competitor),
-                    ("competing flow, % of traffic", 100.0 * competitor / (bulk + competitor)),
+                    (
+                        "competing flow, % of traffic",
+                        100.0 * competitor / (bulk + competitor),
+                    ),
                 ]
             }
             Self::Busy => measure_busy(path, direction, window),
         });
-        let way = if direction == Direction::Up { "up" } else { "down" };
-        values.into_iter().map(|(name, value)| Figure { name: format!("{way}: {name}"), value }).collect()
+        let way = if direction == Direction::Up {
+            "up"
+        } else {
+            "down"
+        };
+        values
+            .into_iter()
+            .map(|(name, value)| Figure {
+                name: format!("{way}: {name}"),
+                value,
+            })
+            .collect()
     }
 }
 
@@ -75,7 +94,9 @@ fn measure_busy(
 ) -> Vec<(&'static str, f64)> {
     let open_half = || (0..ECHO_SESSIONS / 2).map(|_| open_echo(path.address));
     let mut sessions: Vec<_> = open_half().collect();
-    let bulk = path.target.start_transfer(path.address, BACKGROUND_STREAMS, direction);
+    let bulk = path
+        .target
+        .start_transfer(path.address, BACKGROUND_STREAMS, direction);
     sleep_until(Instant::now() + window.warm_up);
     sessions.extend(open_half());
     let start = Instant::now();
@@ -83,16 +104,33 @@ fn measure_busy(
     let timers: Vec<_> = (0..)
         .zip(sessions)
         .map(|(index, socket)| {
-            time_requests(socket, start + Duration::from_millis(25) * index, start + window.length)
+            time_requests(
+                socket,
+                start + Duration::from_millis(25) * index,
+                start + window.length,
+            )
         })
         .collect();
-    let [rate] = MeasurementWindow { warm_up: Duration::ZERO, ..window }.rates([&bulk]);
+    let [rate] = MeasurementWindow {
+        warm_up: Duration::ZERO,
+        ..window
+    }
+    .rates([&bulk]);
     let latencies = Latencies::new(
-        timers.into_iter().flat_map(|timer| timer.join().expect("a request failed")).collect(),
+        timers
+            .into_iter()
+            .flat_map(|timer| timer.join().expect("a request failed"))
+            .collect(),
     );
     vec![
-        ("request beside 4 streams, p50 ms", latencies.quantile_ms(0.5)),
-        ("request beside 4 streams, p99 ms", latencies.quantile_ms(0.99)),
+        (
+            "request beside 4 streams, p50 ms",
+            latencies.quantile_ms(0.5),
+        ),
+        (
+            "request beside 4 streams, p99 ms",
+            latencies.quantile_ms(0.99),
+        ),
         ("4 streams, MB/s", rate),
     ]
 }

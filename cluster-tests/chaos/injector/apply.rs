@@ -15,7 +15,11 @@ use crate::chaos::{
 impl FaultInjector<'_> {
     /// Applies a fault that needs no admin action.
     pub(super) fn apply_fault(&mut self, active: &mut ActiveFault) {
-        let ids = active.victims.iter().map(|&index| self.cluster.site.agents[index].id.clone()).collect();
+        let ids = active
+            .victims
+            .iter()
+            .map(|&index| self.cluster.site.agents[index].id.clone())
+            .collect();
         active.entry = Some(self.ledger.record_start(active.fault, ids, self.now()));
         for &index in &active.victims {
             let agent = &mut self.cluster.site.agents[index];
@@ -27,14 +31,18 @@ impl FaultInjector<'_> {
                 Fault::Upgrade(_) => agent.process.request_upgrade(),
                 Fault::Reload(_) => agent.process.send_sighup(),
                 Fault::Cut(_, end) => relays.tunnels.cut(end),
-                Fault::BlackHole(_, directions) => relays.tunnels.black_hole(directions.directions()),
+                Fault::BlackHole(_, directions) => {
+                    relays.tunnels.black_hole(directions.directions())
+                }
                 Fault::Isolate(_) => relays.tunnels.black_hole(&Direction::BOTH),
                 Fault::Refuse(_) => {
                     relays.tunnels.refuse_connections();
                     relays.tunnels.cut(CloseMode::Reset);
                 }
                 Fault::Delay(_, delay) => relays.tunnels.set_delay(delay),
-                Fault::PeerBlackHole(_, directions) => relays.peers.black_hole(directions.directions()),
+                Fault::PeerBlackHole(_, directions) => {
+                    relays.peers.black_hole(directions.directions())
+                }
                 Fault::PeerCut(_, end) => relays.peers.cut(end),
                 Fault::PeerDelay(_, delay) => relays.peers.set_delay(delay),
                 _ => {}
@@ -42,7 +50,10 @@ impl FaultInjector<'_> {
         }
         match active.fault {
             Fault::PeerPartition | Fault::Isolate(_) => {
-                self.cluster.relays.iter().for_each(|relays| relays.peers.black_hole(&Direction::BOTH));
+                self.cluster
+                    .relays
+                    .iter()
+                    .for_each(|relays| relays.peers.black_hole(&Direction::BOTH));
             }
             Fault::Duplicate(_) => self.cluster.start_clone(active.victims[0]),
             Fault::KillGateway | Fault::RestoreGateway => self.cluster.site.kill_gateway(),
@@ -61,7 +72,9 @@ impl FaultInjector<'_> {
             let relays = &self.cluster.relays[index];
             match active.fault {
                 Fault::Freeze(_) => agent.process.thaw(),
-                Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => relays.heal_tunnels(),
+                Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => {
+                    relays.heal_tunnels()
+                }
                 Fault::Delay(..) => relays.tunnels.set_delay(Duration::ZERO),
                 Fault::PeerBlackHole(..) => relays.peers.heal(),
                 Fault::PeerDelay(..) => relays.peers.set_delay(Duration::ZERO),
@@ -78,15 +91,19 @@ impl FaultInjector<'_> {
             Fault::FreezeGateway => self.cluster.site.gateway.thaw(),
             Fault::TemporaryAgent => self.cluster.temporary_agent = None,
             Fault::Duplicate(_) => self.cluster.clone = None,
-            Fault::PeerPartition | Fault::Isolate(_) => {
-                self.cluster.relays.iter().for_each(|relays| relays.peers.heal())
-            }
+            Fault::PeerPartition | Fault::Isolate(_) => self
+                .cluster
+                .relays
+                .iter()
+                .for_each(|relays| relays.peers.heal()),
             _ => {}
         }
         active.phase = match active.fault {
             Fault::Drain(_) | Fault::Disable(_) => FaultPhase::AwaitingAdmin,
             Fault::Terminate(_) => return self.poll_recovery(active),
-            fault if fault.kills_members() || fault.restarts_gateway() => return self.poll_recovery(active),
+            fault if fault.kills_members() || fault.restarts_gateway() => {
+                return self.poll_recovery(active);
+            }
             _ => FaultPhase::Finished,
         };
         self.record_end(active);
@@ -98,7 +115,12 @@ impl FaultInjector<'_> {
         active.phase = FaultPhase::Recovering;
         match active.fault {
             Fault::TemporaryAgent => {
-                if let Some(id) = self.cluster.temporary_agent.as_mut().and_then(TemporaryAgent::id) {
+                if let Some(id) = self
+                    .cluster
+                    .temporary_agent
+                    .as_mut()
+                    .and_then(TemporaryAgent::id)
+                {
                     self.log_event(active.number, &format!("temporary agent is {id}"));
                     active.phase = FaultPhase::ServingUntil(self.now() + active.duration);
                 }
@@ -113,9 +135,13 @@ impl FaultInjector<'_> {
             }
             _ => {
                 let agents = &mut self.cluster.site.agents;
-                let all_exited =
-                    active.victims.iter().all(|&index| agents[index].process.exit_status().is_some());
-                let is_active = active.entry.is_some_and(|entry| self.ledger.is_active(entry));
+                let all_exited = active
+                    .victims
+                    .iter()
+                    .all(|&index| agents[index].process.exit_status().is_some());
+                let is_active = active
+                    .entry
+                    .is_some_and(|entry| self.ledger.is_active(entry));
                 if is_active && all_exited {
                     // Record the end before the victims restart.
                     self.record_end(active);
@@ -130,11 +156,17 @@ impl FaultInjector<'_> {
                 for &index in &active.victims {
                     if !is_active && let Some(status) = agents[index].process.exit_status() {
                         let name = &agents[index].name;
-                        self.violations.push(format!("{name} exited with {status} after its restart"));
+                        self.violations
+                            .push(format!("{name} exited with {status} after its restart"));
                         agents[index].restart();
                     }
                 }
-                if !is_active && active.victims.iter().all(|&index| agents[index].process.is_ready()) {
+                if !is_active
+                    && active
+                        .victims
+                        .iter()
+                        .all(|&index| agents[index].process.is_ready())
+                {
                     active.phase = FaultPhase::Finished;
                 }
             }
@@ -144,5 +176,9 @@ impl FaultInjector<'_> {
 
 /// Restores the data directory of a stopped process if the fault says so. Any other stop takes a backup.
 fn back_up_or_restore(fault: Fault, data_dir: &Path) {
-    if fault.rolls_back() { backups::restore(data_dir) } else { backups::back_up(data_dir) }
+    if fault.rolls_back() {
+        backups::restore(data_dir)
+    } else {
+        backups::back_up(data_dir)
+    }
 }

@@ -46,7 +46,9 @@ pub(super) fn can_start(
         });
     }
     let busy = |index| active.iter().any(|(_, others)| others.contains(index));
-    let unavailable = active.iter().filter(|(other, _)| other.blocks_new_sessions());
+    let unavailable = active
+        .iter()
+        .filter(|(other, _)| other.blocks_new_sessions());
     let serving = members - unavailable.map(|(_, others)| others.len()).sum::<usize>();
     let loses_quorum = fault.blocks_voting() && any(&Fault::blocks_voting);
     let loses_service = fault.interrupts_service() && serving <= 1;
@@ -67,12 +69,24 @@ mod tests {
             can_start(fault, &select_victims(fault, 2, 3), active, 3)
         };
         let killed: (Fault, &[usize]) = (Fault::Kill(first), &[0]);
-        assert!(!allowed(Fault::Freeze(second), &[killed]), "two votes of three would be gone");
-        assert!(allowed(Fault::BlackHole(second, BlockedDirections::Both), &[killed]));
+        assert!(
+            !allowed(Fault::Freeze(second), &[killed]),
+            "two votes of three would be gone"
+        );
+        assert!(allowed(
+            Fault::BlackHole(second, BlockedDirections::Both),
+            &[killed]
+        ));
         let holed: (Fault, &[usize]) = (Fault::BlackHole(second, BlockedDirections::Both), &[1]);
-        assert!(!allowed(Fault::Drain(third), &[killed, holed]), "no member would serve");
+        assert!(
+            !allowed(Fault::Drain(third), &[killed, holed]),
+            "no member would serve"
+        );
         assert!(!allowed(Fault::Drain(Victim::Leader), &[killed, holed]));
-        assert!(!allowed(Fault::Reload(first), &[killed]), "one fault at a time");
+        assert!(
+            !allowed(Fault::Reload(first), &[killed]),
+            "one fault at a time"
+        );
         assert!(allowed(Fault::KillGateway, &[killed, holed]));
         assert!(!allowed(Fault::FreezeGateway, &[(Fault::KillGateway, &[])]));
     }
@@ -81,10 +95,18 @@ mod tests {
     fn quorum_loss_excludes_other_member_faults() {
         assert_eq!(select_victims(Fault::LoseQuorum, 2, 3), [2, 0]);
         assert!(can_start(Fault::LoseQuorum, &[2, 0], &[], 3));
-        assert!(!can_start(Fault::LoseQuorum, &[2, 0], &[(Fault::TemporaryAgent, &[])], 3));
+        assert!(!can_start(
+            Fault::LoseQuorum,
+            &[2, 0],
+            &[(Fault::TemporaryAgent, &[])],
+            3
+        ));
         let lost: (Fault, &[usize]) = (Fault::LoseQuorum, &[2, 0]);
         assert!(!can_start(
-            Fault::Cut(Victim::Member(1), warren_testkit::faults::relay::CloseMode::Fin),
+            Fault::Cut(
+                Victim::Member(1),
+                warren_testkit::faults::relay::CloseMode::Fin
+            ),
             &[1],
             &[lost],
             3

@@ -15,12 +15,14 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
             .filter(|session| session.kind != CallerKind::Forbidden)
     };
     let violations = sessions().filter_map(|session: &CallerSession| match &session.end {
-        SessionEnd::Corrupted(what) => {
-            Some(format!("{:?} that began at {:.1?}: {what}", session.kind, session.started))
-        }
-        SessionEnd::Truncated(how) => {
-            Some(format!("{:?} ended at {:.1?} without an error: {how}", session.kind, session.ended))
-        }
+        SessionEnd::Corrupted(what) => Some(format!(
+            "{:?} that began at {:.1?}: {what}",
+            session.kind, session.started
+        )),
+        SessionEnd::Truncated(how) => Some(format!(
+            "{:?} ended at {:.1?} without an error: {how}",
+            session.kind, session.ended
+        )),
         SessionEnd::Completed | SessionEnd::Lost(_) => None,
     });
     let summary = format!("{} sessions, every byte", sessions().count());

@@ -20,7 +20,10 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         let shown = evidence.snapshots.iter().find(|snapshot| {
             snapshot.at >= entry.from
                 && snapshot.at < entry.end_time()
-                && entry.members.iter().any(|id| snapshot.out_of_service.contains(id))
+                && entry
+                    .members
+                    .iter()
+                    .any(|id| snapshot.out_of_service.contains(id))
         });
         let Some(shown) = shown else { continue };
         checked += 1;
@@ -39,6 +42,13 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
             )
         }));
     }
-    let summary = format!("{} drained or disabled, {checked} long enough to check", drains.len());
-    InvariantResult::new("a draining or disabled member gets no new session", summary, violations)
+    let summary = format!(
+        "{} drained or disabled, {checked} long enough to check",
+        drains.len()
+    );
+    InvariantResult::new(
+        "a draining or disabled member gets no new session",
+        summary,
+        violations,
+    )
 }

@@ -21,7 +21,10 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         })
         .collect();
     if evidence.denied_connections > 0 {
-        violations.push(format!("{} connections reached a denied target", evidence.denied_connections));
+        violations.push(format!(
+            "{} connections reached a denied target",
+            evidence.denied_connections
+        ));
     }
     InvariantResult::new(
         "nothing reaches what the config or the egress policy denies",

@@ -10,7 +10,12 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         Ok(stats) => {
             let summary = format!(
                 "{} edits applied, {} stale, {} rejected, {} unknown ({} applied); {} reads",
-                stats.written, stats.stale, stats.rejected, stats.unknown, stats.unknown_applied, stats.reads
+                stats.written,
+                stats.stale,
+                stats.rejected,
+                stats.unknown,
+                stats.unknown_applied,
+                stats.reads
             );
             InvariantResult::new(INVARIANT, summary, Vec::new())
         }

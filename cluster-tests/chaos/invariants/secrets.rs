@@ -19,8 +19,11 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
 
 /// Logs that contain a secret, with the kind of secret.
 pub(crate) fn find_leaks(cluster: &ChaosCluster) -> Vec<String> {
-    let mut secrets: Vec<(String, String)> =
-        cluster.tokens.iter().map(|token| ("a registration token".to_owned(), token.clone())).collect();
+    let mut secrets: Vec<(String, String)> = cluster
+        .tokens
+        .iter()
+        .map(|token| ("a registration token".to_owned(), token.clone()))
+        .collect();
     let mut logs = Vec::new();
     let read = walk(&cluster.log_dir(), &mut |path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -29,13 +32,17 @@ pub(crate) fn find_leaks(cluster: &ChaosCluster) -> Vec<String> {
         } else if SECRET_FILES.contains(&&*name) {
             let text = fs::read(path)?;
             secrets.extend(
-                extract_secrets(&String::from_utf8_lossy(&text)).map(|secret| (name.to_string(), secret)),
+                extract_secrets(&String::from_utf8_lossy(&text))
+                    .map(|secret| (name.to_string(), secret)),
             );
         }
         Ok(())
     });
-    let mut leaks: Vec<String> =
-        read.err().map(|error| format!("the site's folders cannot be read: {error}")).into_iter().collect();
+    let mut leaks: Vec<String> = read
+        .err()
+        .map(|error| format!("the site's folders cannot be read: {error}"))
+        .into_iter()
+        .collect();
     let found = |kind: &str| secrets.iter().any(|(secret_kind, _)| secret_kind == kind);
     for kind in ["a registration token", "admin.token", "agent.key"] {
         if !found(kind) {
@@ -44,9 +51,11 @@ pub(crate) fn find_leaks(cluster: &ChaosCluster) -> Vec<String> {
     }
     for log in logs {
         match fs::read(&log) {
-            Ok(contents) => {
-                leaks.extend(find_secrets_in_log(&log, &String::from_utf8_lossy(&contents), &secrets))
-            }
+            Ok(contents) => leaks.extend(find_secrets_in_log(
+                &log,
+                &String::from_utf8_lossy(&contents),
+                &secrets,
+            )),
             Err(error) => leaks.push(format!("{} cannot be read: {error}", log.display())),
         }
     }
@@ -54,15 +63,24 @@ pub(crate) fn find_leaks(cluster: &ChaosCluster) -> Vec<String> {
 }
 
 fn find_secrets_in_log(log: &Path, contents: &str, secrets: &[(String, String)]) -> Vec<String> {
-    let leaked = secrets.iter().filter(|(_, secret)| contents.contains(secret.as_str()));
-    leaked.map(|(kind, _)| format!("{} holds {kind}", log.display())).collect()
+    let leaked = secrets
+        .iter()
+        .filter(|(_, secret)| contents.contains(secret.as_str()));
+    leaked
+        .map(|(kind, _)| format!("{} holds {kind}", log.display()))
+        .collect()
 }
 
 /// The secret lines of a PEM file or a text, without the PEM markers. A token's signature alone is a secret,
 /// too.
 fn extract_secrets(text: &str) -> impl Iterator<Item = String> {
-    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with("-----"));
-    lines.filter(|line| line.len() >= MIN_SECRET_LEN).map(str::to_owned)
+    let lines = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with("-----"));
+    lines
+        .filter(|line| line.len() >= MIN_SECRET_LEN)
+        .map(str::to_owned)
 }
 
 fn walk(dir: &Path, visit: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
@@ -83,9 +101,10 @@ mod tests {
 
     #[test]
     fn secret_in_log_is_detected() {
-        let pem =
-            "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIAAAAAAAAAAA\n-----END PRIVATE KEY-----\n";
-        let secrets: Vec<_> = extract_secrets(pem).map(|secret| ("agent.key".to_owned(), secret)).collect();
+        let pem = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIAAAAAAAAAAA\n-----END PRIVATE KEY-----\n";
+        let secrets: Vec<_> = extract_secrets(pem)
+            .map(|secret| ("agent.key".to_owned(), secret))
+            .collect();
         assert_eq!(secrets.len(), 1);
         let log = Path::new("log");
         assert!(

@@ -48,40 +48,67 @@ fn record(member: &str, started: u64) -> SessionRecord {
 /// A fault on member `a`.
 fn evidence_with_fault(fault: Fault, from: u64, until: u64) -> Evidence {
     let mut evidence = Evidence::default();
-    let number = evidence.ledger.record_start(fault, vec!["a".to_owned()], secs(from));
+    let number = evidence
+        .ledger
+        .record_start(fault, vec!["a".to_owned()], secs(from));
     evidence.ledger.record_end(number, secs(until));
     evidence
 }
 
 /// The invariants that are violated.
 fn violated_invariants(evidence: &Evidence) -> Vec<&'static str> {
-    let violated = check(evidence).into_iter().filter(|finding| !finding.violations.is_empty());
+    let violated = check(evidence)
+        .into_iter()
+        .filter(|finding| !finding.violations.is_empty());
     violated.map(|finding| finding.invariant).collect()
 }
 
 #[test]
 fn clean_run_has_no_violations() {
     let mut evidence = evidence_with_fault(Fault::Kill(Victim::Member(0)), 10, 15);
-    evidence
-        .sessions
-        .push((session(CallerKind::OneShot, 1, Some(1), 2, SessionEnd::Completed), Some(record("a", 1))));
     evidence.sessions.push((
-        session(CallerKind::Interactive, 1, Some(1), 10, SessionEnd::Lost("reset".into())),
+        session(CallerKind::OneShot, 1, Some(1), 2, SessionEnd::Completed),
         Some(record("a", 1)),
     ));
-    evidence
-        .sessions
-        .push((session(CallerKind::Forbidden, 1, None, 1, SessionEnd::Lost("denied".into())), None));
-    assert!(violated_invariants(&evidence).is_empty(), "{:?}", check(&evidence));
+    evidence.sessions.push((
+        session(
+            CallerKind::Interactive,
+            1,
+            Some(1),
+            10,
+            SessionEnd::Lost("reset".into()),
+        ),
+        Some(record("a", 1)),
+    ));
+    evidence.sessions.push((
+        session(
+            CallerKind::Forbidden,
+            1,
+            None,
+            1,
+            SessionEnd::Lost("denied".into()),
+        ),
+        None,
+    ));
+    assert!(
+        violated_invariants(&evidence).is_empty(),
+        "{:?}",
+        check(&evidence)
+    );
 }
 
 #[test]
 fn corruption_and_truncation_are_violations() {
     let truncated = || SessionEnd::Truncated("end of file".into());
-    for (end, at) in [(SessionEnd::Corrupted("at byte 6000".into()), 9), (truncated(), 9), (truncated(), 100)]
-    {
+    for (end, at) in [
+        (SessionEnd::Corrupted("at byte 6000".into()), 9),
+        (truncated(), 9),
+        (truncated(), 100),
+    ] {
         let mut evidence = evidence_with_fault(Fault::KillGateway, 100, 101);
-        evidence.sessions.push((session(CallerKind::Interactive, 1, Some(1), at, end), None));
+        evidence
+            .sessions
+            .push((session(CallerKind::Interactive, 1, Some(1), at, end), None));
         assert!(
             violated_invariants(&evidence)[0].starts_with("bytes arrive once"),
             "{:?}",
@@ -94,13 +121,25 @@ fn corruption_and_truncation_are_violations() {
 fn unexplained_open_failure_and_session_loss_are_violations() {
     let mut evidence = evidence_with_fault(Fault::Kill(Victim::Member(0)), 10, 15);
     evidence.sessions.push((
-        session(CallerKind::OneShot, 12, None, 13, SessionEnd::Lost("reset".into())),
+        session(
+            CallerKind::OneShot,
+            12,
+            None,
+            13,
+            SessionEnd::Lost("reset".into()),
+        ),
         Some(record("a", 12)),
     ));
     assert!(violated_invariants(&evidence)[0].starts_with("an open fails only"));
     let mut evidence = evidence_with_fault(Fault::Kill(Victim::Member(0)), 10, 15);
     evidence.sessions.push((
-        session(CallerKind::Interactive, 1, Some(1), 11, SessionEnd::Lost("reset".into())),
+        session(
+            CallerKind::Interactive,
+            1,
+            Some(1),
+            11,
+            SessionEnd::Lost("reset".into()),
+        ),
         Some(record("b", 1)),
     ));
     assert!(violated_invariants(&evidence)[0].starts_with("a session is lost only"));
@@ -108,7 +147,10 @@ fn unexplained_open_failure_and_session_loss_are_violations() {
 
 #[test]
 fn connection_to_denied_target_is_violation() {
-    let evidence = Evidence { denied_connections: 1, ..Evidence::default() };
+    let evidence = Evidence {
+        denied_connections: 1,
+        ..Evidence::default()
+    };
     assert!(violated_invariants(&evidence)[0].starts_with("nothing reaches"));
 }
 
@@ -122,7 +164,10 @@ fn revoked_agent_with_tunnel_or_session_is_violation() {
         with_tunnel: vec!["a".to_owned()],
         ..MemberSnapshot::default()
     });
-    assert!(violated_invariants(&evidence).is_empty(), "still within the revocation timeout");
+    assert!(
+        violated_invariants(&evidence).is_empty(),
+        "still within the revocation timeout"
+    );
     evidence.snapshots.push(MemberSnapshot {
         at: secs(25),
         with_tunnel: vec!["a".to_owned()],
@@ -139,7 +184,10 @@ fn edit_without_quorum_is_violation() {
     let mut evidence = evidence_with_fault(Fault::LoseQuorum, 10, 20);
     evidence.history.calls.push(CallRecord {
         client: 0,
-        op: Op::Write { expected: Some(0), document: 1 },
+        op: Op::Write {
+            expected: Some(0),
+            document: 1,
+        },
         outcome: CallOutcome::Written { revision: 1 },
         invoked: secs(12),
         returned: secs(13),
@@ -153,7 +201,10 @@ fn long_outage_without_edit_is_violation() {
     assert!(violated_invariants(&evidence)[0].starts_with("the config is writable"));
     evidence.history.calls.push(CallRecord {
         client: 0,
-        op: Op::Write { expected: Some(0), document: 1 },
+        op: Op::Write {
+            expected: Some(0),
+            document: 1,
+        },
         outcome: CallOutcome::Written { revision: 1 },
         invoked: secs(22),
         returned: secs(23),
@@ -163,13 +214,19 @@ fn long_outage_without_edit_is_violation() {
 
 #[test]
 fn session_on_drained_or_disabled_member_is_violation() {
-    for fault in [Fault::Drain(Victim::Leader), Fault::Disable(Victim::Member(0))] {
+    for fault in [
+        Fault::Drain(Victim::Leader),
+        Fault::Disable(Victim::Member(0)),
+    ] {
         let mut evidence = evidence_with_fault(fault, 10, 20);
         evidence.records.push(record("b", 15));
         evidence.records.push(record("a", 21));
         assert!(violated_invariants(&evidence).is_empty());
         evidence.records.push(record("a", 15));
-        assert!(violated_invariants(&evidence).is_empty(), "the gateway has not reported the change yet");
+        assert!(
+            violated_invariants(&evidence).is_empty(),
+            "the gateway has not reported the change yet"
+        );
         evidence.snapshots.push(MemberSnapshot {
             at: secs(13),
             out_of_service: vec!["a".to_owned()],
@@ -187,18 +244,43 @@ fn drain_check_uses_attempt_time_not_connect_time() {
         out_of_service: vec!["a".to_owned()],
         ..MemberSnapshot::default()
     });
-    evidence.records.push(SessionRecord { attempted: secs(21), ..record("a", 15) });
-    assert!(violated_invariants(&evidence).is_empty(), "another was tried while it was out");
-    evidence.records.push(SessionRecord { attempted: secs(15), ..record("a", 9) });
+    evidence.records.push(SessionRecord {
+        attempted: secs(21),
+        ..record("a", 15)
+    });
+    assert!(
+        violated_invariants(&evidence).is_empty(),
+        "another was tried while it was out"
+    );
+    evidence.records.push(SessionRecord {
+        attempted: secs(15),
+        ..record("a", 9)
+    });
     assert_eq!(violated_invariants(&evidence).len(), 1);
 }
 
 #[test]
 fn inconsistent_history_and_leaked_secret_are_violations() {
-    let op = Op::Write { expected: Some(0), document: 1 };
+    let op = Op::Write {
+        expected: Some(0),
+        document: 1,
+    };
     let outcome = CallOutcome::Written { revision: 5 };
-    let entry = CallRecord { client: 0, op, outcome, invoked: secs(1), returned: secs(2) };
-    let history = RecordedHistory { calls: vec![entry], ..RecordedHistory::default() };
-    let evidence = Evidence { history, leaks: vec!["log holds agent.key".into()], ..Evidence::default() };
+    let entry = CallRecord {
+        client: 0,
+        op,
+        outcome,
+        invoked: secs(1),
+        returned: secs(2),
+    };
+    let history = RecordedHistory {
+        calls: vec![entry],
+        ..RecordedHistory::default()
+    };
+    let evidence = Evidence {
+        history,
+        leaks: vec!["log holds agent.key".into()],
+        ..Evidence::default()
+    };
     assert_eq!(violated_invariants(&evidence).len(), 2);
 }

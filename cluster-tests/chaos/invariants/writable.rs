@@ -27,11 +27,16 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         });
         match edits.map(|call| call.returned - entry.from).min() {
             Some(delay) => delays.push(delay),
-            None => {
-                violations.push(format!("no edit succeeded during `{}` at {:.1?}", entry.fault, entry.from))
-            }
+            None => violations.push(format!(
+                "no edit succeeded during `{}` at {:.1?}",
+                entry.fault, entry.from
+            )),
         }
     }
     let summary = format!("first edit after {delays:.1?}");
-    InvariantResult::new("the config is writable without one member or the peer links", summary, violations)
+    InvariantResult::new(
+        "the config is writable without one member or the peer links",
+        summary,
+        violations,
+    )
 }

@@ -26,8 +26,12 @@ pub(super) struct SessionHolder {
 
 impl SessionHolder {
     pub(super) fn start(site: &Site, group: &str) -> Self {
-        let mut command = Command::new(env::current_exe().expect("the current executable has a path"));
-        command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut command =
+            Command::new(env::current_exe().expect("the current executable has a path"));
+        command
+            .arg(COMMAND)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = command.spawn().expect("the holder process starts");
         let mut stdout = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
         setup::create_resource(site, group, "quiet", &read_line(&mut stdout));
@@ -35,20 +39,43 @@ impl SessionHolder {
         let ca = site.ca_path();
         let token = site.admin_token();
         let resource = format!("{group}/quiet");
-        let args =
-            ["connect", "--api", &url, "--ca", &ca, "--token", &token, "--listen", "127.0.0.1:0", &resource];
-        let mut connect =
-            Process::start("connect", &site.path(group), &args.map(str::to_owned), &LaunchEnv::default());
+        let args = [
+            "connect",
+            "--api",
+            &url,
+            "--ca",
+            &ca,
+            "--token",
+            &token,
+            "--listen",
+            "127.0.0.1:0",
+            &resource,
+        ];
+        let mut connect = Process::start(
+            "connect",
+            &site.path(group),
+            &args.map(str::to_owned),
+            &LaunchEnv::default(),
+        );
         connect.wait_ready();
-        Self { child, stdout, connect }
+        Self {
+            child,
+            stdout,
+            connect,
+        }
     }
 
     /// Starts opening `count` sessions without waiting for them.
     pub(super) fn start_opening(&mut self, count: usize) {
         let ready = self.connect.wait_ready();
-        let address = ready["endpoints"][0]["listen"].as_str().expect("an address");
-        writeln!(self.child.stdin.as_mut().expect("the stream is piped"), "{address}\n{count}")
-            .expect("the holder reads");
+        let address = ready["endpoints"][0]["listen"]
+            .as_str()
+            .expect("an address");
+        writeln!(
+            self.child.stdin.as_mut().expect("the stream is piped"),
+            "{address}\n{count}"
+        )
+        .expect("the holder reads");
     }
 
     /// Waits until the child has finished opening sessions, and returns how many are open.
@@ -71,7 +98,9 @@ pub(crate) fn run_child() -> ExitCode {
     println!("{}", listener.local_addr().expect("it is bound"));
     thread::spawn(move || {
         let sockets = listener.incoming().flatten();
-        sockets.filter_map(|mut socket| socket.write_all(b"!").ok().map(|()| socket)).collect::<Vec<_>>()
+        sockets
+            .filter_map(|mut socket| socket.write_all(b"!").ok().map(|()| socket))
+            .collect::<Vec<_>>()
     });
     let mut stdin = io::stdin().lines();
     let address = read_line(&mut stdin).parse().expect("an address");
@@ -81,7 +110,11 @@ pub(crate) fn run_child() -> ExitCode {
         session.read_exact(&mut [0]).map(|()| session)
     };
     let held: Vec<_> = (0..count)
-        .map_while(|_| open_session().inspect_err(|error| eprintln!("{address}: {error}")).ok())
+        .map_while(|_| {
+            open_session()
+                .inspect_err(|error| eprintln!("{address}: {error}"))
+                .ok()
+        })
         .collect();
     println!("{}", held.len());
     stdin.next();
@@ -89,5 +122,8 @@ pub(crate) fn run_child() -> ExitCode {
 }
 
 fn read_line(lines: &mut Lines<impl BufRead>) -> String {
-    lines.next().and_then(Result::ok).expect("the other process writes a line")
+    lines
+        .next()
+        .and_then(Result::ok)
+        .expect("the other process writes a line")
 }

@@ -30,13 +30,20 @@ pub(super) struct SessionGenerator {
 impl SessionGenerator {
     /// With `is_brief`, callers and targets send the FIN in the same packet as their data.
     pub(super) fn new(is_brief: bool) -> Self {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .expect("a runtime");
         Self { runtime, is_brief }
     }
 
     /// Starts an echo server and returns its address.
     pub(super) fn start_echo_server(&self) -> SocketAddr {
-        let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
+        let listener = self
+            .runtime
+            .block_on(TcpListener::bind("127.0.0.1:0"))
+            .expect("a port is free");
         let address = listener.local_addr().expect("it is bound");
         if self.is_brief {
             coalesce_packets(&SockRef::from(&listener)).expect("the socket takes its options");
@@ -75,12 +82,20 @@ impl SessionGenerator {
         let elapsed = started.elapsed();
         let all: Vec<_> = callers
             .into_iter()
-            .flat_map(|caller| self.runtime.block_on(caller).expect("a caller does not panic"))
+            .flat_map(|caller| {
+                self.runtime
+                    .block_on(caller)
+                    .expect("a caller does not panic")
+            })
             .collect();
         let mut latencies: Vec<_> = all.iter().flatten().copied().collect();
         latencies.sort();
-        let percentile =
-            |percent: usize| latencies.get(latencies.len() * percent / 100).copied().unwrap_or_default();
+        let percentile = |percent: usize| {
+            latencies
+                .get(latencies.len() * percent / 100)
+                .copied()
+                .unwrap_or_default()
+        };
         let rate = latencies.len() as f64 / elapsed.as_secs_f64();
         let failed = all.len() - latencies.len();
         println!(
@@ -107,8 +122,11 @@ async fn run_caller(
         }
         let started = Instant::now();
         latencies.push(
-            matches!(timeout(OPEN_TIMEOUT, echo_once(port, is_brief)).await, Ok(Ok(_)))
-                .then(|| started.elapsed()),
+            matches!(
+                timeout(OPEN_TIMEOUT, echo_once(port, is_brief)).await,
+                Ok(Ok(_))
+            )
+            .then(|| started.elapsed()),
         );
         due = (due + OPEN_INTERVAL).max(Instant::now());
     }

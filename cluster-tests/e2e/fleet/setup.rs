@@ -35,23 +35,38 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
     // Agents are numbered by group, so the first ones belong to the groups that serve sessions.
     let members = args.agents / args.groups;
     let serving = args.called + args.holding;
-    assert!(serving <= args.groups, "--called and --holding are more than --groups");
+    assert!(
+        serving <= args.groups,
+        "--called and --holding are more than --groups"
+    );
     for number in 0..args.groups {
         let group = format!("site-{number}");
         call_admin_api::<_, EmptyResponse>(
             &admin,
             "Groups/Create",
-            CreateGroupRequest { name: group.clone() },
+            CreateGroupRequest {
+                name: group.clone(),
+            },
         );
-        let created: CreateTokenResponse =
-            call_admin_api(&admin, "Tokens/Create", CreateTokenRequest { group, org_only: true });
+        let created: CreateTokenResponse = call_admin_api(
+            &admin,
+            "Tokens/Create",
+            CreateTokenRequest {
+                group,
+                org_only: true,
+            },
+        );
         tokens += &format!("{}\n", created.token).repeat(members);
     }
     let file = site.path("tokens");
     let dir = site.path("herds");
     fs::create_dir_all(&dir).expect("the site's directory can be written");
     fs::write(&file, tokens).expect("the site's directory can be written");
-    println!("{} groups made after {:.0?}", args.groups, started.elapsed());
+    println!(
+        "{} groups made after {:.0?}",
+        args.groups,
+        started.elapsed()
+    );
     // One machine cannot run thousands of agents, so those that serve no sessions are frozen once they have
     // reported.
     let mut herds = Vec::new();
@@ -76,15 +91,31 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
         herds.push(herd);
         first += count;
     }
-    println!("{all} agents were connected after {:.0?}; those of {serving} groups serve", started.elapsed());
+    println!(
+        "{all} agents were connected after {:.0?}; those of {serving} groups serve",
+        started.elapsed()
+    );
     (site, herds)
 }
 
 /// Creates a resource and returns the address on which it listens.
 pub(super) fn create_resource(site: &Site, group: &str, name: &str, target: &str) -> SocketAddr {
-    let create = ["resources", "create", name, "--group", group, "--target", target];
+    let create = [
+        "resources",
+        "create",
+        name,
+        "--group",
+        group,
+        "--target",
+        target,
+    ];
     // The newest groups may not be ready yet.
-    let created = || site.run(&create).try_json()?["listen"].as_str()?.parse().ok();
+    let created = || {
+        site.run(&create).try_json()?["listen"]
+            .as_str()?
+            .parse()
+            .ok()
+    };
     eventually("the resource is created", GROUP_READY_TIMEOUT, created).0
 }
 
@@ -93,5 +124,7 @@ fn call_admin_api<Q: prost::Message + 'static, A: prost::Message + Default + 'st
     method: &str,
     request: Q,
 ) -> A {
-    admin.call(method, request, RPC_TIMEOUT).unwrap_or_else(|failure| panic!("{method}: {failure}"))
+    admin
+        .call(method, request, RPC_TIMEOUT)
+        .unwrap_or_else(|failure| panic!("{method}: {failure}"))
 }

@@ -10,8 +10,12 @@ use std::{
 use warren_testkit::Site;
 
 /// The API calls with the largest responses. Only the CLI makes these.
-pub(super) const LARGE_LIST_PATHS: [&str; 4] =
-    ["groups", "agents", "resources", "sessions?include_closed=true&page_size=1000"];
+pub(super) const LARGE_LIST_PATHS: [&str; 4] = [
+    "groups",
+    "agents",
+    "resources",
+    "sessions?include_closed=true&page_size=1000",
+];
 
 /// An event stream like that of an open console tab. Closed on drop.
 pub(super) struct ConsoleTab(Child);
@@ -20,9 +24,18 @@ impl ConsoleTab {
     /// Opens the stream and waits for the first event.
     pub(super) fn open(site: &Site, ApiCall { token, path, .. }: &ApiCall) -> Self {
         let mut curl = curl_command(site, token);
-        curl.args(["--no-buffer", "--fail", "--get", "--data-urlencode", &format!("watch={path}")]);
+        curl.args([
+            "--no-buffer",
+            "--fail",
+            "--get",
+            "--data-urlencode",
+            &format!("watch={path}"),
+        ]);
         let mut tab = Self(
-            curl.arg(format!("{}/v1/events", site.url())).stdout(Stdio::piped()).spawn().expect("curl runs"),
+            curl.arg(format!("{}/v1/events", site.url()))
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("curl runs"),
         );
         let mut events = tab.0.stdout.take().expect("a pipe");
         events.read_exact(&mut [0]).expect("an event arrives");
@@ -79,13 +92,20 @@ pub(super) struct ApiCall {
 
 impl ApiCall {
     pub(super) fn new(token: &str, path: String) -> Self {
-        Self { token: token.to_owned(), path, latencies_ms: Vec::new(), bytes: 0 }
+        Self {
+            token: token.to_owned(),
+            path,
+            latencies_ms: Vec::new(),
+            bytes: 0,
+        }
     }
 
     /// Prints the call's latency and response size. Returns the p99 latency in milliseconds.
     pub(super) fn print_latency(&mut self) -> f64 {
         self.latencies_ms.sort_by(f64::total_cmp);
-        let at = |percent: usize| self.latencies_ms[(self.latencies_ms.len() * percent).div_ceil(100) - 1];
+        let at = |percent: usize| {
+            self.latencies_ms[(self.latencies_ms.len() * percent).div_ceil(100) - 1]
+        };
         println!(
             "{}: p50 {:.1} ms, p99 {:.1} ms, {:.1} kB",
             self.path,
@@ -108,7 +128,11 @@ pub(super) fn measure_calls(site: &Site, calls: &mut [ApiCall], times: usize, pa
             "%{http_code} %{time_total} %{size_download}\n",
         ]);
         for call in calls.iter().cycle().take(calls.len() * times) {
-            curl.args(["--output", "/dev/null", &format!("{}/v1/{}", site.url(), call.path)]);
+            curl.args([
+                "--output",
+                "/dev/null",
+                &format!("{}/v1/{}", site.url(), call.path),
+            ]);
         }
         let output = curl.output().expect("curl runs");
         let stdout = String::from_utf8_lossy(&output.stdout);
@@ -121,8 +145,11 @@ pub(super) fn measure_calls(site: &Site, calls: &mut [ApiCall], times: usize, pa
         for (line, number) in stdout.lines().zip((0..calls.len()).cycle()) {
             let call = &mut calls[number];
             let parts = line.split(' ').collect::<Vec<_>>();
-            let ["200", seconds, bytes] = parts[..] else { panic!("{}: curl says {line}", call.path) };
-            call.latencies_ms.push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
+            let ["200", seconds, bytes] = parts[..] else {
+                panic!("{}: curl says {line}", call.path)
+            };
+            call.latencies_ms
+                .push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
             call.bytes = bytes.parse().expect("bytes");
         }
     }
@@ -133,7 +160,8 @@ pub(super) fn count_open_sessions(site: &Site) -> usize {
     let output = curl_command(site, &site.admin_token())
         .arg(format!("{}/v1/sessions?page_size=1", site.url()))
         .output();
-    let list: serde_json::Value = serde_json::from_slice(&output.expect("curl runs").stdout).expect("JSON");
+    let list: serde_json::Value =
+        serde_json::from_slice(&output.expect("curl runs").stdout).expect("JSON");
     list["total_open"].as_u64().expect("a count") as usize
 }
 
@@ -145,9 +173,14 @@ pub(super) fn measure_page_loads(site: &Site, pages: &[(&str, &str)]) {
         return;
     }
     let mut browser = Command::new("node");
-    browser.arg(dir.join("first_view.mjs")).args([site.url(), site.admin_token()]);
+    browser
+        .arg(dir.join("first_view.mjs"))
+        .args([site.url(), site.admin_token()]);
     browser.args(pages.iter().map(|(name, at)| format!("{name}={at}")));
-    assert!(browser.status().expect("node runs").success(), "the pages are shown");
+    assert!(
+        browser.status().expect("node runs").success(),
+        "the pages are shown"
+    );
 }
 
 fn curl_command(site: &Site, token: &str) -> Command {

@@ -21,7 +21,10 @@ pub(crate) struct DashboardQuery {
 pub(crate) fn load_queries(dashboard: &Path, range: &str) -> Vec<DashboardQuery> {
     let text = fs::read_to_string(dashboard).expect("a dashboard can be read");
     let json: Value = serde_json::from_str(&text).expect("a dashboard is JSON");
-    let name = dashboard.file_stem().and_then(|stem| stem.to_str()).expect("a dashboard has a name");
+    let name = dashboard
+        .file_stem()
+        .and_then(|stem| stem.to_str())
+        .expect("a dashboard has a name");
     let query = |title: &Value, id: &Value, legend: &Value, expr: &str| DashboardQuery {
         dashboard: name.to_owned(),
         title: string_or_empty(title),
@@ -40,7 +43,9 @@ pub(crate) fn load_queries(dashboard: &Path, range: &str) -> Vec<DashboardQuery>
             ));
         }
     }
-    for annotation in array_items(&json["annotations"]["list"]).filter(|one| one["target"].is_object()) {
+    for annotation in
+        array_items(&json["annotations"]["list"]).filter(|one| one["target"].is_object())
+    {
         queries.push(query(
             &annotation["name"],
             &Value::Null,
@@ -50,9 +55,12 @@ pub(crate) fn load_queries(dashboard: &Path, range: &str) -> Vec<DashboardQuery>
     }
     for variable in array_items(&json["templating"]["list"]).filter(|one| one["type"] == "query") {
         let definition = string_or_empty(&variable["query"]["query"]);
-        let inner = definition.strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')'));
-        let (selector, label) =
-            inner.and_then(|inner| inner.rsplit_once(',')).expect("label_values(series, label)");
+        let inner = definition
+            .strip_prefix("label_values(")
+            .and_then(|rest| rest.strip_suffix(')'));
+        let (selector, label) = inner
+            .and_then(|inner| inner.rsplit_once(','))
+            .expect("label_values(series, label)");
         let expr = format!("count by ({}) ({selector})", label.trim());
         queries.push(query(&variable["name"], &Value::Null, &Value::Null, &expr));
     }
@@ -60,9 +68,17 @@ pub(crate) fn load_queries(dashboard: &Path, range: &str) -> Vec<DashboardQuery>
 }
 
 fn expand_variables(expr: &str, range: &str) -> String {
-    let all = [("$__rate_interval", "10s"), ("$__range", range), ("${customer}", "(.+/)?")];
+    let all = [
+        ("$__rate_interval", "10s"),
+        ("$__range", range),
+        ("${customer}", "(.+/)?"),
+    ];
     let named = ["$group", "$agent", "$gateway"].map(|name| (name, ".*"));
-    all.into_iter().chain(named).fold(expr.to_owned(), |expr, (name, value)| expr.replace(name, value))
+    all.into_iter()
+        .chain(named)
+        .fold(expr.to_owned(), |expr, (name, value)| {
+            expr.replace(name, value)
+        })
 }
 
 fn array_items(value: &Value) -> impl Iterator<Item = &Value> {

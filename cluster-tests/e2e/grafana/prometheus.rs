@@ -60,7 +60,9 @@ impl Prometheus {
             fs::write(dir.path().join(name), text).expect("a temporary directory can be written");
         };
         let text = fs::read_to_string(rules).expect("the rules can be read");
-        let text = WINDOWS.iter().fold(text, |text, (long, short)| text.replace(long, short));
+        let text = WINDOWS
+            .iter()
+            .fold(text, |text, (long, short)| text.replace(long, short));
         let shortened = text.lines().map(|line| match line.split_once("for: ") {
             Some((before, _)) if before.trim().is_empty() => format!("{before}for: {pending}\n"),
             _ => format!("{line}\n"),
@@ -70,12 +72,22 @@ impl Prometheus {
         write("gateway.json", "[]");
         write("agents.json", "[]");
         let address = process::free_address();
-        let log = fs::File::create(dir.path().join("log")).expect("a temporary directory can be written");
+        let log =
+            fs::File::create(dir.path().join("log")).expect("a temporary directory can be written");
         let mut command = Command::new("prometheus");
-        command.current_dir(dir.path()).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-        command.arg(format!("--web.listen-address={address}")).stdout(Stdio::null()).stderr(log);
+        command
+            .current_dir(dir.path())
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
+        command
+            .arg(format!("--web.listen-address={address}"))
+            .stdout(Stdio::null())
+            .stderr(log);
         let server = ServerProcess::start(&mut command, address);
-        Self { address, dir, _server: server }
+        Self {
+            address,
+            dir,
+            _server: server,
+        }
     }
 
     /// Replaces the scrape targets of `job`. Each target is an instance name and an address.
@@ -100,37 +112,53 @@ impl Prometheus {
 
     /// Runs a range query from `from` until now, with a step of one second.
     pub(crate) fn query_range(&self, from: SystemTime, expr: &str) -> Result<Vec<Series>, String> {
-        let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let seconds = |time: SystemTime| {
+            time.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs()
+        };
         let start = seconds(from);
         let end = seconds(SystemTime::now());
         let data = self.call_api(&format!(
             "/api/v1/query_range?query={}&start={start}&end={end}&step=1",
             percent_encode(expr)
         ))?;
-        Ok(data["result"].as_array().into_iter().flatten().map(Series::from_json).collect())
+        Ok(data["result"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(Series::from_json)
+            .collect())
     }
 
     /// Waits until an expression has a result.
     pub(crate) fn wait_for(&self, description: &str, expr: &str, timeout: Duration) {
         eventually(description, timeout, || {
-            let found = self.query(expr).unwrap_or_else(|error| panic!("{expr}: {error}"));
+            let found = self
+                .query(expr)
+                .unwrap_or_else(|error| panic!("{expr}: {error}"));
             (!found.is_empty()).then_some(())
         });
     }
 
     /// Returns the name and expression of each loaded rule.
     pub(crate) fn rules(&self) -> Vec<(String, String)> {
-        let loaded = self.call_api("/api/v1/rules").expect("Prometheus lists its rules");
+        let loaded = self
+            .call_api("/api/v1/rules")
+            .expect("Prometheus lists its rules");
         let groups = loaded["groups"].as_array().into_iter().flatten();
         let rules = groups.flat_map(|group| group["rules"].as_array().into_iter().flatten());
         let as_string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        rules.map(|rule| (as_string(&rule["name"]), as_string(&rule["query"]))).collect()
+        rules
+            .map(|rule| (as_string(&rule["name"]), as_string(&rule["query"])))
+            .collect()
     }
 
     fn call_api(&self, path: &str) -> Result<Value, String> {
-        let text =
-            http_get(self.address, path).map_err(|error| format!("Prometheus does not answer: {error}"))?;
-        let response: Value = serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))?;
+        let text = http_get(self.address, path)
+            .map_err(|error| format!("Prometheus does not answer: {error}"))?;
+        let response: Value =
+            serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))?;
         match response["status"].as_str() {
             Some("success") => Ok(response["data"].clone()),
             _ => Err(response["error"].to_string()),
@@ -141,8 +169,16 @@ impl Prometheus {
 impl Series {
     fn from_json(result: &Value) -> Self {
         let sample = |pair: &Value| Some((pair[0].as_f64()?, pair[1].as_str()?.parse().ok()?));
-        let samples = result["values"].as_array().into_iter().flatten().filter_map(sample).collect();
-        Self { labels: result["metric"].clone(), samples }
+        let samples = result["values"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(sample)
+            .collect();
+        Self {
+            labels: result["metric"].clone(),
+            samples,
+        }
     }
 
     /// Whether the series has any value to draw.
@@ -154,14 +190,21 @@ impl Series {
 /// Runs `promtool check metrics` on `metrics` and returns its findings, or an empty string if there are none.
 pub(crate) fn lint_metrics(metrics: &str) -> String {
     let mut promtool = Command::new("promtool");
-    promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    promtool
+        .args(["check", "metrics"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut promtool = promtool.spawn().expect("promtool is installed");
     let mut input = promtool.stdin.take().expect("the stream is piped");
     input.write_all(metrics.as_bytes()).expect("promtool reads");
     drop(input);
     let output = promtool.wait_with_output().expect("promtool ends");
     let findings = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success() || !findings.is_empty(), "promtool gives no reason");
+    assert!(
+        output.status.success() || !findings.is_empty(),
+        "promtool gives no reason"
+    );
     findings
 }
 
@@ -171,7 +214,9 @@ fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
     write!(socket, "GET {path} HTTP/1.0\r\nhost: prometheus\r\n\r\n")?;
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
-    let body = response.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
+    let body = response
+        .split_once("\r\n\r\n")
+        .map(|(_, body)| body.to_owned());
     body.ok_or_else(|| io::Error::other(format!("not an HTTP answer: {response}")))
 }
 

@@ -26,7 +26,8 @@ use super::{MonitoredSite, WAIT_TIMEOUT, as_strs, firing_query, other_version};
 
 impl MonitoredSite {
     pub(super) fn assert_no_alerts(&self) {
-        self.prometheus.wait_for("all are scraped", "sum(up) == 4", WAIT_TIMEOUT);
+        self.prometheus
+            .wait_for("all are scraped", "sum(up) == 4", WAIT_TIMEOUT);
         assert_holds("calm", Duration::from_secs(20), || true);
         // The machine's own disk may be nearly full.
         let fired = self
@@ -37,18 +38,26 @@ impl MonitoredSite {
     }
 
     pub(super) fn drain_agent(&self) {
-        self.site.run(&["agents", "drain", "agent-2"]).assert_success();
+        self.site
+            .run(&["agents", "drain", "agent-2"])
+            .assert_success();
         let draining = "warren_gateway_agents{status=\"draining\"} > 0";
-        self.prometheus.wait_for("the drain is seen", draining, WAIT_TIMEOUT);
-        self.site.run(&["agents", "enable", "agent-2"]).assert_success();
+        self.prometheus
+            .wait_for("the drain is seen", draining, WAIT_TIMEOUT);
+        self.site
+            .run(&["agents", "enable", "agent-2"])
+            .assert_success();
         self.site.wait_for_members(3);
     }
 
     pub(super) fn create_resources(&self) {
         for number in 0..5 {
-            self.site.create_resource(&format!("edit-{number}"), target::echo());
+            self.site
+                .create_resource(&format!("edit-{number}"), target::echo());
         }
-        let shop = self.site.create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
+        let shop = self
+            .site
+            .create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
         eventually("a request is counted", WAIT_TIMEOUT, || {
             http::get(shop, "/").ok().filter(|got| got.0 == 200)
         });
@@ -66,36 +75,52 @@ impl MonitoredSite {
         self.last_change = Instant::now();
         // By default the ports would close once the targets are down, and no more sessions would fail.
         let accept = ["--when-down", "accept"];
-        let refusing = self.site.create_resource_with("refusing", target::refusing(), &accept);
-        let denied = self.site.create_resource_with("denied", "127.0.0.99:5432", &accept);
+        let refusing = self
+            .site
+            .create_resource_with("refusing", target::refusing(), &accept);
+        let denied = self
+            .site
+            .create_resource_with("denied", "127.0.0.99:5432", &accept);
         eventually("opens are refused and denied", WAIT_TIMEOUT, || {
             assert!(caller::closes_without_data(refusing) && caller::closes_without_data(denied));
-            let found =
-                self.prometheus.query(&firing_query("WarrenTargetErrors")).expect("the expression is valid");
+            let found = self
+                .prometheus
+                .query(&firing_query("WarrenTargetErrors"))
+                .expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         let alerts = ["WarrenTargetErrors", "WarrenResourceUnreachable"];
         self.wait_until_all_firing(&alerts);
         self.last_change = Instant::now();
         for name in ["refusing", "denied"] {
-            self.site.run(&["resources", "delete", name, "--group", GROUP]).assert_success();
+            self.site
+                .run(&["resources", "delete", name, "--group", GROUP])
+                .assert_success();
         }
         self.wait_until_all_resolved(&alerts);
     }
 
     pub(super) fn kill_one_agent(&mut self) {
         // Hold sessions open so that killing the agent interrupts some.
-        let held: Vec<_> = (0..9).map(|_| caller::open_echo(self.echo).expect("the session opens")).collect();
+        let held: Vec<_> = (0..9)
+            .map(|_| caller::open_echo(self.echo).expect("the session opens"))
+            .collect();
         let open: Vec<_> = self.site.sessions("echo");
         let session_count = |agent: &AgentProcess| {
-            let of_it =
-                |session: &&Value| session["outcome"] == "open" && session["agent_id"] == agent.id.as_str();
+            let of_it = |session: &&Value| {
+                session["outcome"] == "open" && session["agent_id"] == agent.id.as_str()
+            };
             open.iter().filter(of_it).count()
         };
-        let busiest =
-            (0..3).max_by_key(|index| session_count(&self.site.agents[*index])).expect("three members");
+        let busiest = (0..3)
+            .max_by_key(|index| session_count(&self.site.agents[*index]))
+            .expect("three members");
         self.kill_agents(&[busiest]);
-        let alerts = ["WarrenProcessDown", "WarrenAgentNotResponding", "WarrenGroupAtRisk"];
+        let alerts = [
+            "WarrenProcessDown",
+            "WarrenAgentNotResponding",
+            "WarrenGroupAtRisk",
+        ];
         self.wait_until_all_firing(&alerts);
         self.restart_agents(&[busiest]);
         self.wait_until_firing("WarrenSessionsInterrupted");
@@ -115,7 +140,11 @@ impl MonitoredSite {
 
     pub(super) fn kill_all_agents(&mut self) {
         self.kill_agents(&[0, 1, 2]);
-        let alerts = ["WarrenGroupDown", "WarrenErrorBudgetFastBurn", "WarrenErrorBudgetSlowBurn"];
+        let alerts = [
+            "WarrenGroupDown",
+            "WarrenErrorBudgetFastBurn",
+            "WarrenErrorBudgetSlowBurn",
+        ];
         self.wait_until_all_firing(&alerts);
         self.restart_agents(&[0, 1, 2]);
         self.wait_until_all_resolved(&alerts);
@@ -138,15 +167,20 @@ impl MonitoredSite {
         self.site.add_agent_in(&disk.launch_env(), "agent-4", &[]);
         self.site.wait_for_members(4);
         self.update_scrape_targets();
-        self.prometheus.wait_for("all are scraped", "sum(up) == 5", WAIT_TIMEOUT);
+        self.prometheus
+            .wait_for("all are scraped", "sum(up) == 5", WAIT_TIMEOUT);
         self.last_change = Instant::now();
         disk.fill();
         let mut edits = 0;
         let full = firing_query("WarrenRaftStopped");
         eventually("the Raft log fails on the full disk", WAIT_TIMEOUT, || {
             edits += 1;
-            self.site.create_resource(&format!("full-{edits}"), target::echo());
-            let found = self.prometheus.query(&full).expect("the expression is valid");
+            self.site
+                .create_resource(&format!("full-{edits}"), target::echo());
+            let found = self
+                .prometheus
+                .query(&full)
+                .expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         let alerts = ["WarrenRaftStopped", "WarrenDiskSpaceLow", "WarrenConfigLag"];
@@ -159,24 +193,38 @@ impl MonitoredSite {
 
     /// Opens misbehaving tunnels with credentials taken from an agent.
     pub(super) fn open_rogue_tunnels(&mut self) {
-        self.site.run(&["groups", "create", "other"]).assert_success();
-        let mut donor = self.site.start_agent("lent", &self.site.create_token_for("other", &[]), &[]);
+        self.site
+            .run(&["groups", "create", "other"])
+            .assert_success();
+        let mut donor =
+            self.site
+                .start_agent("lent", &self.site.create_token_for("other", &[]), &[]);
         donor.process.wait_ready();
         donor.process.kill();
         let credentials = AgentCredentials::load(&donor.data_dir());
         self.send_invalid_frame(&credentials);
         self.fail_tunnel_verification(&credentials);
-        self.site.run(&["groups", "delete", "other", "--force"]).assert_success();
+        self.site
+            .run(&["groups", "delete", "other", "--force"])
+            .assert_success();
     }
 
     fn send_invalid_frame(&self, credentials: &AgentCredentials) {
-        let hello = Hello { boot_id: 0x5EED, epoch: 1, slot: 0 };
-        let mut tunnel =
-            RawTunnel::connect(self.site.listen_addr(), credentials, hello).expect("a tunnel comes up");
+        let hello = Hello {
+            boot_id: 0x5EED,
+            epoch: 1,
+            slot: 0,
+        };
+        let mut tunnel = RawTunnel::connect(self.site.listen_addr(), credentials, hello)
+            .expect("a tunnel comes up");
         // The gateway may close the tunnel before it has read everything.
-        let _ = tunnel.send_raw(&tunnel::encode_websocket_frame(2, &tunnel::encode_frame(99, 0, b"")));
+        let _ = tunnel.send_raw(&tunnel::encode_websocket_frame(
+            2,
+            &tunnel::encode_frame(99, 0, b""),
+        ));
         let counted = "warren_tunnel_protocol_errors_total > 0";
-        self.prometheus.wait_for("the broken frame is counted", counted, WAIT_TIMEOUT);
+        self.prometheus
+            .wait_for("the broken frame is counted", counted, WAIT_TIMEOUT);
     }
 
     /// Opens tunnels that connect but never respond, as if a proxy were dropping their data.
@@ -184,12 +232,24 @@ impl MonitoredSite {
         self.last_change = Instant::now();
         let silent = firing_query("WarrenTunnelVerificationFailing");
         eventually("unverified tunnels are closed", WAIT_TIMEOUT, || {
-            let mut tunnel =
-                RawTunnel::upgrade(self.site.listen_addr(), credentials).expect("the upgrade is accepted");
-            tunnel.send(&Hello { boot_id: 0x51E7, epoch: 1, slot: 0 }.encode()).expect("the hello is sent");
+            let mut tunnel = RawTunnel::upgrade(self.site.listen_addr(), credentials)
+                .expect("the upgrade is accepted");
+            tunnel
+                .send(
+                    &Hello {
+                        boot_id: 0x51E7,
+                        epoch: 1,
+                        slot: 0,
+                    }
+                    .encode(),
+                )
+                .expect("the hello is sent");
             let closed = tunnel.wait_for_close();
             assert!(closed.is_ok(), "the gateway closes the tunnel: {closed:?}");
-            let found = self.prometheus.query(&silent).expect("the expression is valid");
+            let found = self
+                .prometheus
+                .query(&silent)
+                .expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         self.wait_until_firing("WarrenTunnelVerificationFailing");
@@ -199,19 +259,26 @@ impl MonitoredSite {
 
     /// Sends sessions through a second gateway that has no agent tunnels and must forward them.
     pub(super) fn forward_through_peer_gateway(&mut self) {
-        self.second_gateway = Some(ExtraGateway::start(&self.site, 2, &as_strs(&self.gateway_args)));
+        self.second_gateway = Some(ExtraGateway::start(
+            &self.site,
+            2,
+            &as_strs(&self.gateway_args),
+        ));
         self.update_scrape_targets();
         let peer_address = SocketAddr::from(([127, 0, 0, 2], self.echo.port()));
-        let (mut held, _) = eventually("the second gateway forwards sessions", WAIT_TIMEOUT, || {
-            caller::open_echo(peer_address).ok()
-        })
-        .0;
-        let forwarding_query =
-            "sum(rate(warren_gateway_forwarded_total[10s])) > 0 and sum(warren_gateway_peer_sessions) > 0";
+        let (mut held, _) =
+            eventually("the second gateway forwards sessions", WAIT_TIMEOUT, || {
+                caller::open_echo(peer_address).ok()
+            })
+            .0;
+        let forwarding_query = "sum(rate(warren_gateway_forwarded_total[10s])) > 0 and sum(warren_gateway_peer_sessions) > 0";
         eventually("the metrics are scraped", WAIT_TIMEOUT, || {
             caller::open_echo(peer_address).expect("the session is forwarded");
             caller::round_trip(&mut held, b"it goes on").expect("the session is forwarded");
-            let found = self.prometheus.query(forwarding_query).expect("the expression is valid");
+            let found = self
+                .prometheus
+                .query(forwarding_query)
+                .expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
     }
@@ -244,17 +311,25 @@ impl MonitoredSite {
     pub(super) fn freeze_leaders(&mut self) {
         // Earlier elections must not count.
         let calm = "max(increase(warren_raft_leader_changes_total[60s])) < 1";
-        self.prometheus.wait_for("earlier elections are past", calm, WAIT_TIMEOUT * 2);
+        self.prometheus
+            .wait_for("earlier elections are past", calm, WAIT_TIMEOUT * 2);
         self.last_change = Instant::now();
         let unsteady = firing_query("WarrenFrequentLeaderChanges");
         eventually("the leader change alert fires", WAIT_TIMEOUT * 2, || {
             let leader = self.site.leader_index();
             let leader = &self.site.agents[leader];
             leader.process.freeze();
-            let another = format!("max(warren_raft_is_leader{{instance!=\"{}\"}}) == 1", leader.name);
-            self.prometheus.wait_for("another agent is elected", &another, WAIT_TIMEOUT);
+            let another = format!(
+                "max(warren_raft_is_leader{{instance!=\"{}\"}}) == 1",
+                leader.name
+            );
+            self.prometheus
+                .wait_for("another agent is elected", &another, WAIT_TIMEOUT);
             leader.process.thaw();
-            let found = self.prometheus.query(&unsteady).expect("the expression is valid");
+            let found = self
+                .prometheus
+                .query(&unsteady)
+                .expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         self.wait_until_firing("WarrenFrequentLeaderChanges");
@@ -265,14 +340,19 @@ impl MonitoredSite {
 
     pub(super) fn slow_down_disk(&mut self) {
         let slow = (self.site.leader_index() + 1) % 3;
-        let syncs = FsyncFault::delayed(&self.site.agents[slow].process, Duration::from_millis(200));
+        let syncs =
+            FsyncFault::delayed(&self.site.agents[slow].process, Duration::from_millis(200));
         self.last_change = Instant::now();
         let mut edits = 0;
         let firing = firing_query("WarrenSlowDisk");
         eventually("the slow disk alert fires", WAIT_TIMEOUT, || {
             edits += 1;
-            self.site.create_resource(&format!("slow-{edits}"), target::echo());
-            let found = self.prometheus.query(&firing).expect("the expression is valid");
+            self.site
+                .create_resource(&format!("slow-{edits}"), target::echo());
+            let found = self
+                .prometheus
+                .query(&firing)
+                .expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         self.wait_until_firing("WarrenSlowDisk");
@@ -281,7 +361,13 @@ impl MonitoredSite {
         self.wait_until_resolved("WarrenSlowDisk");
         for number in 1..=edits {
             self.site
-                .run(&["resources", "delete", &format!("slow-{number}"), "--group", GROUP])
+                .run(&[
+                    "resources",
+                    "delete",
+                    &format!("slow-{number}"),
+                    "--group",
+                    GROUP,
+                ])
                 .assert_success();
         }
     }
@@ -293,7 +379,10 @@ impl MonitoredSite {
         self.site.wait_for_members(4);
         self.last_change = Instant::now();
         self.update_scrape_targets();
-        let alerts = ["WarrenCertificateExpiringSoon", "WarrenCertificateExpiryImminent"];
+        let alerts = [
+            "WarrenCertificateExpiringSoon",
+            "WarrenCertificateExpiryImminent",
+        ];
         self.wait_until_all_firing(&alerts);
         self.last_change = Instant::now();
         self.configure_gateway("");
@@ -306,13 +395,16 @@ impl MonitoredSite {
     /// Revokes the member that joined last.
     fn revoke_last_agent(&mut self) {
         let last = self.site.agents.pop().expect("it was just added");
-        self.site.run(&["agents", "revoke", &last.id]).assert_success();
+        self.site
+            .run(&["agents", "revoke", &last.id])
+            .assert_success();
         drop(last);
         self.update_scrape_targets();
     }
 
     fn configure_gateway(&mut self, yaml: &str) {
-        fs::write(self.site.path("gateway.yaml"), yaml).expect("the site's directory can be written");
+        fs::write(self.site.path("gateway.yaml"), yaml)
+            .expect("the site's directory can be written");
         self.site.kill_gateway();
         self.site.restart_gateway();
     }

@@ -46,8 +46,13 @@ impl Application {
     /// Serves on a free port of `ip` until the process ends.
     pub(super) fn start(ip: IpAddr) -> Arc<Self> {
         let listener = TcpListener::bind((ip, 0)).expect("a free port");
-        let address = listener.local_addr().expect("a bound listener has an address");
-        let application = Arc::new(Self { address, outage: Mutex::default() });
+        let address = listener
+            .local_addr()
+            .expect("a bound listener has an address");
+        let application = Arc::new(Self {
+            address,
+            outage: Mutex::default(),
+        });
         let serving = application.clone();
         serve_at(listener, move |socket| serving.serve_connection(&socket));
         application
@@ -73,17 +78,29 @@ impl Application {
         let client = socket.peer_addr()?.ip();
         let mut reader = BufReader::new(socket);
         while let Some(path) = read_request_path(&mut reader)? {
-            let argument =
-                |prefix| path.strip_prefix(prefix).and_then(|number: &str| number.parse::<u16>().ok());
-            match self.failure_for(client).or((path == "/reset").then_some(Failure::Reset)) {
-                Some(Failure::Reset) => return SockRef::from(socket).set_linger(Some(Duration::ZERO)),
+            let argument = |prefix| {
+                path.strip_prefix(prefix)
+                    .and_then(|number: &str| number.parse::<u16>().ok())
+            };
+            match self
+                .failure_for(client)
+                .or((path == "/reset").then_some(Failure::Reset))
+            {
+                Some(Failure::Reset) => {
+                    return SockRef::from(socket).set_linger(Some(Duration::ZERO));
+                }
                 Some(Failure::Hang) => return io::copy(&mut reader, &mut io::sink()).map(drop),
                 Some(Failure::Unavailable) => respond(socket, 503, "")?,
                 None => {
-                    let poll_time = argument("/poll/").map(|seconds| Duration::from_secs(seconds.into()));
+                    let poll_time =
+                        argument("/poll/").map(|seconds| Duration::from_secs(seconds.into()));
                     sleep_until(Instant::now() + poll_time.unwrap_or(SERVICE_TIME));
                     let padding = " ".repeat(if path == "/large" { LARGE_BODY_LEN } else { 0 });
-                    respond(socket, argument("/status/").unwrap_or(200), &format!("{client}{padding}"))?;
+                    respond(
+                        socket,
+                        argument("/status/").unwrap_or(200),
+                        &format!("{client}{padding}"),
+                    )?;
                 }
             }
         }
@@ -104,6 +121,10 @@ fn read_request_path(reader: &mut impl BufRead) -> io::Result<Option<String>> {
 
 fn respond(mut socket: &TcpStream, status: u16, body: &str) -> io::Result<()> {
     socket.write_all(
-        format!("HTTP/1.1 {status} Status\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+        format!(
+            "HTTP/1.1 {status} Status\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .as_bytes(),
     )
 }

@@ -26,7 +26,11 @@ pub(super) struct Response {
 
 /// Starts `call` with a sequence number `rate` times per second until `end`, whether or not earlier calls have
 /// returned. Waits for all of them.
-pub(super) fn call_at_rate<T: Send>(rate: f64, end: Instant, call: impl Fn(u32) -> T + Sync) -> Vec<Call<T>> {
+pub(super) fn call_at_rate<T: Send>(
+    rate: f64,
+    end: Instant,
+    call: impl Fn(u32) -> T + Sync,
+) -> Vec<Call<T>> {
     let start = Instant::now();
     let (sender, calls) = mpsc::channel();
     thread::scope(|scope| {
@@ -40,7 +44,12 @@ pub(super) fn call_at_rate<T: Send>(rate: f64, end: Instant, call: impl Fn(u32) 
             let call = &call;
             scope.spawn(move || {
                 let result = call(number);
-                sender.send(Call { latency: due.elapsed(), result }).expect("the receiver exists");
+                sender
+                    .send(Call {
+                        latency: due.elapsed(),
+                        result,
+                    })
+                    .expect("the receiver exists");
             });
         }
     });
@@ -91,6 +100,11 @@ fn parse_complete_response(text: &str) -> Option<Response> {
     let (head, body) = text.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
     let head = head.to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    (body.len() >= length.unwrap_or(0)).then(|| Response { status, body: body.to_owned() })
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    (body.len() >= length.unwrap_or(0)).then(|| Response {
+        status,
+        body: body.to_owned(),
+    })
 }

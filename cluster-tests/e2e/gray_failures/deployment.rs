@@ -75,24 +75,40 @@ impl Deployment {
         }
         site.wait_for_members(hosts.len());
         let entry = site.create_resource_with("app", target, resource_args);
-        Self { entry, processes: Processes::Warren(Box::new(site)) }
+        Self {
+            entry,
+            processes: Processes::Warren(Box::new(site)),
+        }
     }
 
     fn start_haproxy(hosts: &[Host], target: SocketAddr) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let start = |listen: SocketAddr, backend: &str| {
             let config = format!("{HAPROXY_DEFAULTS}listen app\n bind {listen}\n{backend}");
-            LoadBalancer::start(Program::Haproxy, &dir.path().join(listen.ip().to_string()), &config, listen)
+            LoadBalancer::start(
+                Program::Haproxy,
+                &dir.path().join(listen.ip().to_string()),
+                &config,
+                listen,
+            )
         };
         let mut instances = Vec::new();
-        let mut backend = " balance leastconn\n option redispatch\n option httpchk GET /\n".to_owned();
+        let mut backend =
+            " balance leastconn\n option redispatch\n option httpchk GET /\n".to_owned();
         for (index, host) in hosts.iter().enumerate() {
             let relay = SocketAddr::new(host.address(), HAPROXY_PORT);
-            instances.push(host.run_on_host(|| start(relay, &format!(" server target {target}\n"))));
+            instances
+                .push(host.run_on_host(|| start(relay, &format!(" server target {target}\n"))));
             backend.push_str(&format!(" server relay-{index} {relay} check\n"));
         }
         let entry = SocketAddr::new(netns::local_ip(), HAPROXY_PORT);
         instances.push(start(entry, &backend));
-        Self { entry, processes: Processes::Haproxy { instances, _dir: dir } }
+        Self {
+            entry,
+            processes: Processes::Haproxy {
+                instances,
+                _dir: dir,
+            },
+        }
     }
 }

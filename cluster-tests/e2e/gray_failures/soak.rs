@@ -30,7 +30,10 @@ const BAD_REQUEST_RUN: u32 = 20;
 const BAD_PATHS: [&str; 4] = ["/status/400", "/status/500", "/status/404", "/reset"];
 
 #[derive(Debug, Parser)]
-#[command(name = "e2e ejection_soak", about = "Mixed traffic that must not get a healthy agent ejected")]
+#[command(
+    name = "e2e ejection_soak",
+    about = "Mixed traffic that must not get a healthy agent ejected"
+)]
 struct SoakArgs {
     /// How long the traffic runs, such as 90s, 10m or 1h
     #[arg(long, default_value = "30m", value_parser = parse_duration)]
@@ -58,8 +61,13 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
             running.push(scope.spawn(move || call_at_rate(workload.rate, end, &workload.call)));
         }
         let period = OUTAGE_PERIOD.min(args.duration);
-        repeat(period, end, |start| fail_and_recover(&unstable, start, period, end));
-        running.into_iter().map(|load| load.join().expect("the load completes")).collect::<Vec<_>>()
+        repeat(period, end, |start| {
+            fail_and_recover(&unstable, start, period, end)
+        });
+        running
+            .into_iter()
+            .map(|load| load.join().expect("the load completes"))
+            .collect::<Vec<_>>()
     });
 
     println!("| Traffic | Calls | As expected |\n|---|---|---|");
@@ -72,10 +80,17 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let metrics = http::metrics(site.gateway.address("metrics"));
     let counted = http::sum_samples(&metrics, EJECTIONS_METRIC, "") as u64;
     let log = site.gateway.log();
-    let logged: Vec<&str> = log.lines().filter(|line| line.contains(EJECTION_LOG_TEXT)).collect();
+    let logged: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains(EJECTION_LOG_TEXT))
+        .collect();
     println!("\nEjections: {counted} counted, {} logged", logged.len());
     // A panic makes the site keep its logs.
-    assert!(counted == 0 && logged.is_empty(), "a healthy agent was ejected:\n{}", logged.join("\n"));
+    assert!(
+        counted == 0 && logged.is_empty(),
+        "a healthy agent was ejected:\n{}",
+        logged.join("\n")
+    );
     assert!(all_ran, "one kind of traffic never reached its target");
     ExitCode::SUCCESS
 }
@@ -94,22 +109,56 @@ fn fail_and_recover(application: &Application, start: Instant, period: Duration,
 fn create_workloads(site: &Site, unstable: SocketAddr) -> Vec<Workload> {
     let mut workloads = Vec::new();
     let mut add = |resource: &str, traffic: &str, rate, call| {
-        workloads.push(Workload { name: format!("{resource}: {traffic}"), rate, call });
+        workloads.push(Workload {
+            name: format!("{resource}: {traffic}"),
+            rate,
+            call,
+        });
     };
     let stable = Application::start(Ipv4Addr::LOCALHOST.into()).address;
     // With `sticky`, one agent gets all of the bad caller's requests.
-    for (name, args) in
-        [("tcp", &[][..]), ("http", &["--http", "on"]), ("sticky", &["--http", "on", "--policy", "sticky"])]
-    {
+    for (name, args) in [
+        ("tcp", &[][..]),
+        ("http", &["--http", "on"]),
+        ("sticky", &["--http", "on", "--policy", "sticky"]),
+    ] {
         let entry = site.create_resource_with(name, stable, args);
-        add(name, "ordinary requests", 6.0, Box::new(move |number| send_ordinary_request(entry, number)));
-        add(name, "bad requests", 3.0, Box::new(move |number| send_bad_request(entry, number)));
-        add(name, "long polls", 0.5, Box::new(move |number| send_long_poll(entry, number)));
-        add(name, "early disconnects", 1.0, Box::new(move |number| disconnect_early(entry, number)));
+        add(
+            name,
+            "ordinary requests",
+            6.0,
+            Box::new(move |number| send_ordinary_request(entry, number)),
+        );
+        add(
+            name,
+            "bad requests",
+            3.0,
+            Box::new(move |number| send_bad_request(entry, number)),
+        );
+        add(
+            name,
+            "long polls",
+            0.5,
+            Box::new(move |number| send_long_poll(entry, number)),
+        );
+        add(
+            name,
+            "early disconnects",
+            1.0,
+            Box::new(move |number| disconnect_early(entry, number)),
+        );
     }
-    for (name, args) in [("unstable-tcp", &[][..]), ("unstable-http", &["--http", "on"])] {
+    for (name, args) in [
+        ("unstable-tcp", &[][..]),
+        ("unstable-http", &["--http", "on"]),
+    ] {
         let entry = site.create_resource_with(name, unstable, args);
-        add(name, "shared outages", 6.0, Box::new(move |number| send_ordinary_request(entry, number)));
+        add(
+            name,
+            "shared outages",
+            6.0,
+            Box::new(move |number| send_ordinary_request(entry, number)),
+        );
     }
     let silent = site.create_resource("silent", start_greeter(""));
     add(
@@ -118,7 +167,10 @@ fn create_workloads(site: &Site, unstable: SocketAddr) -> Vec<Workload> {
         1.0,
         Box::new(move |number| send_without_response(silent, number)),
     );
-    for (name, greeting) in [("ssh", "SSH-2.0-Example_1.0\r\n"), ("smtp", "220 mail.example.com ESMTP\r\n")] {
+    for (name, greeting) in [
+        ("ssh", "SSH-2.0-Example_1.0\r\n"),
+        ("smtp", "220 mail.example.com ESMTP\r\n"),
+    ] {
         let entry = site.create_resource(name, start_greeter(greeting));
         add(
             name,
@@ -133,7 +185,9 @@ fn create_workloads(site: &Site, unstable: SocketAddr) -> Vec<Workload> {
 /// Starts a server that sends `greeting`, and then only reads.
 fn start_greeter(greeting: &'static str) -> SocketAddr {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
-    let address = listener.local_addr().expect("a bound listener has an address");
+    let address = listener
+        .local_addr()
+        .expect("a bound listener has an address");
     serve_at(listener, move |mut socket: TcpStream| {
         socket.write_all(greeting.as_bytes())?;
         io::copy(&mut socket, &mut io::sink()).map(drop)
@@ -163,8 +217,13 @@ fn send_bad_request(entry: SocketAddr, number: u32) -> bool {
 fn send_long_poll(entry: SocketAddr, number: u32) -> bool {
     let seconds = 1 + number * 7 % MAX_POLL_TIME_S;
     let timeout = REQUEST_TIMEOUT + Duration::from_secs(seconds.into());
-    get(caller_address(2), entry, &format!("/poll/{seconds}"), timeout)
-        .is_ok_and(|response| response.status == 200)
+    get(
+        caller_address(2),
+        entry,
+        &format!("/poll/{seconds}"),
+        timeout,
+    )
+    .is_ok_and(|response| response.status == 200)
 }
 
 /// Disconnects before sending anything, or before the response.
@@ -182,7 +241,9 @@ fn send_without_response(entry: SocketAddr, number: u32) -> bool {
         return false;
     };
     socket.write_all(b"event\n").is_ok()
-        && socket.read_exact(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        && socket
+            .read_exact(&mut [0])
+            .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 fn read_greeting(entry: SocketAddr) -> io::Result<String> {

@@ -48,7 +48,10 @@ impl OpenLatencies {
     }
 
     fn p99(&self) -> Duration {
-        self.latencies.get(self.latencies.len() * 99 / 100).copied().unwrap_or_default()
+        self.latencies
+            .get(self.latencies.len() * 99 / 100)
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -68,12 +71,21 @@ pub(super) fn measure_isolation(
     for process in [std::process::id(), site.gateway.pid()] {
         set_scheduling(
             "taskset",
-            &["--all-tasks", "--cpu-list", "--pid", &format!("0-{}", last.saturating_sub(1))],
+            &[
+                "--all-tasks",
+                "--cpu-list",
+                "--pid",
+                &format!("0-{}", last.saturating_sub(1)),
+            ],
             process,
         );
     }
     for herd in others.iter().chain([&herd]) {
-        set_scheduling("taskset", &["--all-tasks", "--cpu-list", "--pid", &last.to_string()], herd.pid());
+        set_scheduling(
+            "taskset",
+            &["--all-tasks", "--cpu-list", "--pid", &last.to_string()],
+            herd.pid(),
+        );
     }
     set_scheduling("chrt", &["--idle", "--all-tasks", "--pid", "0"], herd.pid());
     let port = create_max_resources(site, GREEDY_GROUP);
@@ -88,7 +100,11 @@ pub(super) fn measure_isolation(
         let writes = start_config_churn(site, GREEDY_GROUP);
         let with = measure_opens(targets);
         let count = held.len();
-        let edits = writes.stop_and_join().into_iter().filter_map(Result::ok).sum::<usize>();
+        let edits = writes
+            .stop_and_join()
+            .into_iter()
+            .filter_map(Result::ok)
+            .sum::<usize>();
         drop(held);
         println!(
             "round {round}, {count} sessions, {RESOURCES} resources, {edits} edits: {}",
@@ -130,40 +146,69 @@ fn format_comparison(baseline: &OpenLatencies, contended: &OpenLatencies) -> Str
 
 /// Runs `taskset` or `chrt` on a process.
 fn set_scheduling(program: &str, args: &[&str], process: u32) {
-    let output = Command::new(program).args(args).arg(process.to_string()).output();
-    assert!(output.is_ok_and(|output| output.status.success()), "{program} schedules a process");
+    let output = Command::new(program)
+        .args(args)
+        .arg(process.to_string())
+        .output();
+    assert!(
+        output.is_ok_and(|output| output.status.success()),
+        "{program} schedules a process"
+    );
 }
 
 /// Starts the greedy group in a separate process.
 fn start_greedy_group(site: &Site, first: usize, members: usize) -> Herd {
-    site.run(&["groups", "create", GREEDY_GROUP]).assert_success();
+    site.run(&["groups", "create", GREEDY_GROUP])
+        .assert_success();
     let tokens = site.path("greedy-token");
     let dir = site.path("herds");
     let token = site.create_token_for(GREEDY_GROUP, &["--max-uses", &members.to_string()]);
     fs::write(&tokens, token).expect("the site's directory can be written");
     let mut herd = Herd::start(&site.url(), &site.ca_path(), &tokens, &dir, first, members);
     let members = u64::try_from(members).expect("a count");
-    eventually("the greedy group is connected", Duration::from_secs(120), || {
-        (herd.counts().tunnels == 2 * members).then_some(())
-    });
+    eventually(
+        "the greedy group is connected",
+        Duration::from_secs(120),
+        || (herd.counts().tunnels == 2 * members).then_some(()),
+    );
     herd
 }
 
 /// Gives the group the maximum number of resources, and returns the address of one of them.
 fn create_max_resources(site: &Site, group: &str) -> SocketAddr {
     let echo = target::echo();
-    let resources = (0..RESOURCES)
-        .map(|number| format!("  r{number}: {{target: '{echo}', health_check: {{disabled: true}}}}\n"));
-    let file = site.path("greedy.yaml");
-    fs::write(&file, format!("resources:\n{}", resources.collect::<String>()))
-        .expect("the site's directory can be written");
-    eventually("the group accepts the config", Duration::from_secs(60), || {
-        let set = ["config", "set", "--group", group, "-f", &file.display().to_string()];
-        (site.run(&set).code == 0).then_some(())
+    let resources = (0..RESOURCES).map(|number| {
+        format!("  r{number}: {{target: '{echo}', health_check: {{disabled: true}}}}\n")
     });
+    let file = site.path("greedy.yaml");
+    fs::write(
+        &file,
+        format!("resources:\n{}", resources.collect::<String>()),
+    )
+    .expect("the site's directory can be written");
+    eventually(
+        "the group accepts the config",
+        Duration::from_secs(60),
+        || {
+            let set = [
+                "config",
+                "set",
+                "--group",
+                group,
+                "-f",
+                &file.display().to_string(),
+            ];
+            (site.run(&set).code == 0).then_some(())
+        },
+    );
     let (port, _) = eventually("all have ports", Duration::from_secs(120), || {
-        let listed = site.run(&["resources", "list", "--group", group]).try_json()?;
-        let listed = listed.as_array()?.iter().map(|one| one["listen"].as_str()?.parse().ok());
+        let listed = site
+            .run(&["resources", "list", "--group", group])
+            .try_json()?;
+        let listed = listed
+            .as_array()?
+            .iter()
+            .map(|one| one["listen"].as_str()?.parse().ok());
         let ports: Vec<SocketAddr> = listed.collect::<Option<_>>()?;
         ports.first().copied().filter(|_| ports.len() == RESOURCES)
     });
@@ -172,7 +217,10 @@ fn create_max_resources(site: &Site, group: &str) -> SocketAddr {
 
 /// Opens sessions until the gateway's per-group limit or `MAX_HELD_SESSIONS` is reached.
 fn hold_sessions(port: SocketAddr) -> Vec<TcpStream> {
-    (0..MAX_HELD_SESSIONS).map_while(|_| caller::open_echo(port).ok()).map(|(session, _)| session).collect()
+    (0..MAX_HELD_SESSIONS)
+        .map_while(|_| caller::open_echo(port).ok())
+        .map(|(session, _)| session)
+        .collect()
 }
 
 /// Edits the config as fast as the group accepts edits.
@@ -198,12 +246,18 @@ fn start_config_churn(site: &Site, group: &str) -> ThreadGroup<usize> {
 
 fn measure_opens(targets: &[SocketAddr]) -> OpenLatencies {
     let started = Instant::now();
-    let calls: Vec<ConnectLoad> =
-        targets.iter().map(|at| ConnectLoad::start(*at, CALLERS, Duration::ZERO)).collect();
+    let calls: Vec<ConnectLoad> = targets
+        .iter()
+        .map(|at| ConnectLoad::start(*at, CALLERS, Duration::ZERO))
+        .collect();
     assert_holds("callers open sessions", MEASURE_DURATION, || true);
     let opens = calls.into_iter().flat_map(ConnectLoad::finish);
-    let mut latencies: Vec<_> =
-        opens.map(|open| open.outcome.map(|()| open.elapsed).expect("no open fails")).collect();
+    let mut latencies: Vec<_> = opens
+        .map(|open| open.outcome.map(|()| open.elapsed).expect("no open fails"))
+        .collect();
     latencies.sort_unstable();
-    OpenLatencies { latencies, elapsed: started.elapsed() }
+    OpenLatencies {
+        latencies,
+        elapsed: started.elapsed(),
+    }
 }

@@ -21,11 +21,20 @@ pub(super) enum Policy {
 impl Policy {
     /// Bit 0 of `flags` allows every method.
     pub(super) const fn from_flags(flags: u8) -> Self {
-        if flags & 1 == 0 { Self::StrongOnly } else { Self::AnyMethod }
+        if flags & 1 == 0 {
+            Self::StrongOnly
+        } else {
+            Self::AnyMethod
+        }
     }
 
     pub(super) fn account(&self) -> Account<'_> {
-        Account { user: "app", password: self, database: Some("orders"), caller: "alice" }
+        Account {
+            user: "app",
+            password: self,
+            database: Some("orders"),
+            caller: "alice",
+        }
     }
 
     /// Runs `log_in` against a server that sends `bytes`, once in one write and once in writes of `write_size` bytes.
@@ -43,8 +52,10 @@ impl Policy {
                 tokio::join!(log_in(agent), send_and_read_reply(server, bytes, size))
             });
             // TDS sends the password in UTF-16, with swapped nibbles and XORed with 0xa5 (MS-TDS 2.2.6.4).
-            let obfuscated: Vec<u8> =
-                PASSWORD.bytes().flat_map(|byte| [byte.rotate_left(4) ^ 0xa5, 0xa5]).collect();
+            let obfuscated: Vec<u8> = PASSWORD
+                .bytes()
+                .flat_map(|byte| [byte.rotate_left(4) ^ 0xa5, 0xa5])
+                .collect();
             let has = |form: &[u8]| received.windows(form.len()).any(|window| window == form);
             assert!(
                 self == Self::AnyMethod || !(has(PASSWORD.as_bytes()) || has(&obfuscated)),
@@ -62,7 +73,9 @@ impl Password for Policy {
         if *self == Self::AnyMethod || method == AuthMethod::ChallengeResponse {
             return Ok(PASSWORD.as_bytes());
         }
-        let secret = "db".parse().unwrap_or_else(|_| unreachable!("the name is valid"));
+        let secret = "db"
+            .parse()
+            .unwrap_or_else(|_| unreachable!("the name is valid"));
         Err(SecretNotAllowed {
             secret,
             recipient: "db:1".to_owned(),

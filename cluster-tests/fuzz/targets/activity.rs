@@ -9,10 +9,17 @@ use warren_protocols::{
 use crate::{Target, input::Input};
 
 /// Input: a read size, then turns. Each has a byte whose lowest bit selects the server, a 16-bit length and data.
-pub(super) const POSTGRES: Target =
-    Target { name: "postgres_activity", check: check_postgres, seeds: postgres_seeds };
+pub(super) const POSTGRES: Target = Target {
+    name: "postgres_activity",
+    check: check_postgres,
+    seeds: postgres_seeds,
+};
 /// Input: the highest byte of the capabilities, then as for [`POSTGRES`].
-pub(super) const MYSQL: Target = Target { name: "mysql_activity", check: check_mysql, seeds: mysql_seeds };
+pub(super) const MYSQL: Target = Target {
+    name: "mysql_activity",
+    check: check_mysql,
+    seeds: mysql_seeds,
+};
 
 const MYSQL_OK: &[u8] = &[0, 0, 0, 2, 0, 0, 0];
 
@@ -23,7 +30,11 @@ fn check_postgres(input: &[u8]) -> bool {
 fn check_mysql(input: &[u8]) -> bool {
     let mut input = Input(input);
     let flags = u32::from(input.byte()) << 24;
-    check_turns(input, || MysqlTracker::new(flags, MYSQL_OK), &mysql::encode(0, b"\x03DO 1"))
+    check_turns(
+        input,
+        || MysqlTracker::new(flags, MYSQL_OK),
+        &mysql::encode(0, b"\x03DO 1"),
+    )
 }
 
 /// Returns whether the session ends up idle. `request` must make any session busy that is not.
@@ -36,7 +47,11 @@ fn check_turns<T: ActivityTracker>(
     let mut whole = new_tracker();
     let mut split = new_tracker();
     while !input.0.is_empty() {
-        let observe = if input.byte() & 1 == 1 { T::observe_server } else { T::observe_client };
+        let observe = if input.byte() & 1 == 1 {
+            T::observe_server
+        } else {
+            T::observe_client
+        };
         let len = input.u16_be();
         let bytes = input.take(len);
         observe(&mut whole, bytes);
@@ -73,10 +88,19 @@ fn postgres_seeds() -> Vec<Vec<u8>> {
         _ => vec![message_type, 0, 0, 0, 4],
     };
     let seed = |turns: &str| {
-        let turns = turns.split(' ').map(|types| types.bytes().flat_map(message).collect());
+        let turns = turns
+            .split(' ')
+            .map(|types| types.bytes().flat_map(message).collect());
         encode_turns(&turns.collect::<Vec<_>>())
     };
-    [" RSKZ Q TDDCZA", " RZ PBESBES 12DCZ2EZ", " RZ PBES 12G ddcS CZ", " RZ Q HddcCZ"].map(seed).into()
+    [
+        " RSKZ Q TDDCZA",
+        " RZ PBESBES 12DCZ2EZ",
+        " RZ PBES 12G ddcS CZ",
+        " RZ Q HddcCZ",
+    ]
+    .map(seed)
+    .into()
 }
 
 fn mysql_seeds() -> Vec<Vec<u8>> {
@@ -84,13 +108,28 @@ fn mysql_seeds() -> Vec<Vec<u8>> {
     const COLUMN: &[u8] = b"\x03def";
     const EOF: &[u8] = &[0xfe, 0, 0, 2, 0];
     let seed = |flags: u8, turns: &[&[&[u8]]]| {
-        let turns =
-            turns.iter().map(|turn| turn.iter().flat_map(|payload| mysql::encode(0, payload)).collect());
+        let turns = turns.iter().map(|turn| {
+            turn.iter()
+                .flat_map(|payload| mysql::encode(0, payload))
+                .collect()
+        });
         [vec![flags], encode_turns(&turns.collect::<Vec<_>>())].concat()
     };
     vec![
-        seed(0, &[&[QUERY, QUERY], &[&[1], COLUMN, EOF, &[7; 40], EOF, MYSQL_OK]]),
-        seed(1, &[&[QUERY], &[&[1], COLUMN, &[7; 40], &[0xfe, 0, 0, 2, 0, 0, 0]]]),
+        seed(
+            0,
+            &[
+                &[QUERY, QUERY],
+                &[&[1], COLUMN, EOF, &[7; 40], EOF, MYSQL_OK],
+            ],
+        ),
+        seed(
+            1,
+            &[
+                &[QUERY],
+                &[&[1], COLUMN, &[7; 40], &[0xfe, 0, 0, 2, 0, 0, 0]],
+            ],
+        ),
         seed(0, &[&[QUERY], &[b"\xfbfile"], &[b"row", b""], &[MYSQL_OK]]),
         seed(
             0,

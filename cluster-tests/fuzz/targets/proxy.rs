@@ -16,11 +16,24 @@ use crate::{
 };
 
 /// Input: a read size, then what a client sends to `warren connect --proxy`.
-pub(super) const CLIENT: Target = Target { name: "proxy_client", check: check_client, seeds: client_seeds };
+pub(super) const CLIENT: Target = Target {
+    name: "proxy_client",
+    check: check_client,
+    seeds: client_seeds,
+};
 /// Input: a write size, an index into [`PROXY_URLS`], then what a proxy sends to the agent.
-pub(super) const SERVER: Target = Target { name: "proxy_server", check: check_server, seeds: server_seeds };
+pub(super) const SERVER: Target = Target {
+    name: "proxy_server",
+    check: check_server,
+    seeds: server_seeds,
+};
 
-const PROXY_URLS: [&str; 4] = ["socks5://", "socks5://user:password@", "http://", "http://user:password@"];
+const PROXY_URLS: [&str; 4] = [
+    "socks5://",
+    "socks5://user:password@",
+    "http://",
+    "http://user:password@",
+];
 /// The shortest timeout of the agent's proxy client. On a starved machine, a run may end there.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -30,7 +43,9 @@ fn check_client(input: &[u8]) -> bool {
     let (request, _) = parse_whole_and_split(input.0, read_size, async |peer| {
         (read_request(peer).await.ok(), peer.received.clone())
     });
-    let Some(Some((destination, _, head))) = request else { return false };
+    let Some(Some((destination, _, head))) = request else {
+        return false;
+    };
     // The destination is printed to the user's terminal.
     assert!(
         !strip_trailing_dot(&destination).contains(char::is_control),
@@ -45,7 +60,10 @@ fn check_client(input: &[u8]) -> bool {
             "not exactly one head"
         );
         assert!(
-            !forwarded.headers.iter().any(|header| header.name.eq_ignore_ascii_case("proxy-authorization"))
+            !forwarded
+                .headers
+                .iter()
+                .any(|header| header.name.eq_ignore_ascii_case("proxy-authorization"))
         );
     }
     true
@@ -57,7 +75,8 @@ fn client_seeds() -> Vec<Vec<u8>> {
         b"\0\x05\x02\0\x02\x05\x01\0\x01\x0a\0\0\x01\0\x50".to_vec(),
         [&b"\0\x05\x01\0\x05\x01\0\x04"[..], &[1; 18]].concat(),
         b"\0CONNECT db.corp:5432 HTTP/1.1\r\nHost: db.corp\r\n\r\n".to_vec(),
-        b"\0GET http://[::1]:81/a?b HTTP/1.1\r\nHost: a\r\nProxy-Authorization: Basic YQ==\r\n\r\n".to_vec(),
+        b"\0GET http://[::1]:81/a?b HTTP/1.1\r\nHost: a\r\nProxy-Authorization: Basic YQ==\r\n\r\n"
+            .to_vec(),
     ]
 }
 
@@ -71,10 +90,17 @@ fn check_server(input: &[u8]) -> bool {
         // A timed-out run says nothing about the parser.
         return true;
     }
-    assert_eq!(whole.as_ref().ok(), split.as_ref().ok(), "the result depends on how the input is split");
+    assert_eq!(
+        whole.as_ref().ok(),
+        split.as_ref().ok(),
+        "the result depends on how the input is split"
+    );
     match whole {
         Ok(rest) => assert!(input.0.ends_with(&rest)),
-        Err(ref message) => assert!(!message.contains(char::is_control), "control character in {message:?}"),
+        Err(ref message) => assert!(
+            !message.contains(char::is_control),
+            "control character in {message:?}"
+        ),
     }
     split.is_ok()
 }
@@ -84,16 +110,25 @@ async fn connect(url: &str, bytes: &[u8], write_size: usize) -> Result<Vec<u8>, 
     thread_local! {
         static LISTENER: StdListener = StdListener::bind("127.0.0.1:0").expect("bind a loopback port");
     }
-    let listener = LISTENER.with(StdListener::try_clone).expect("clone the listener");
-    listener.set_nonblocking(true).expect("set nonblocking mode");
+    let listener = LISTENER
+        .with(StdListener::try_clone)
+        .expect("clone the listener");
+    listener
+        .set_nonblocking(true)
+        .expect("set nonblocking mode");
     let listener = TcpListener::from_std(listener).expect("register the listener");
     let url = format!("{url}{}", listener.local_addr().expect("a local address"));
     let connector = ViaProxy::new(url.parse().expect("a valid proxy URL"), Vec::new());
     let agent = async {
-        let mut socket =
-            connector.connect("gateway.example", 443).await.map_err(|error| error.to_string())?;
+        let mut socket = connector
+            .connect("gateway.example", 443)
+            .await
+            .map_err(|error| error.to_string())?;
         let mut rest = Vec::new();
-        socket.read_to_end(&mut rest).await.expect("read until the proxy closes");
+        socket
+            .read_to_end(&mut rest)
+            .await
+            .expect("read until the proxy closes");
         Ok(rest)
     };
     let proxy = async {

@@ -10,9 +10,17 @@ use super::http::parse_request;
 use crate::{Target, input::Input};
 
 /// Input: an HTTP request head.
-pub(super) const SIGV4: Target = Target { name: "sigv4", check: check_signature, seeds: signature_seeds };
+pub(super) const SIGV4: Target = Target {
+    name: "sigv4",
+    check: check_signature,
+    seeds: signature_seeds,
+};
 /// Input: a read size, then a request body.
-pub(super) const CHUNKS: Target = Target { name: "s3_chunks", check: check_chunks, seeds: chunk_seeds };
+pub(super) const CHUNKS: Target = Target {
+    name: "s3_chunks",
+    check: check_chunks,
+    seeds: chunk_seeds,
+};
 
 /// The secret key, host and time (2013-05-24) of the examples in the S3 API reference, which are the seeds.
 const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
@@ -20,7 +28,8 @@ const HOST: &str = "examplebucket.s3.amazonaws.com";
 const NOW: Duration = Duration::from_secs(1_369_353_600);
 
 fn check_signature(input: &[u8]) -> bool {
-    let Some(head) = parse_request(input).filter(|head| s3::is_signed(&head.uri, &head.headers)) else {
+    let Some(head) = parse_request(input).filter(|head| s3::is_signed(&head.uri, &head.headers))
+    else {
         return false;
     };
     if let Some(uri) = s3::to_agent_uri(&head.uri) {
@@ -35,9 +44,20 @@ fn check_signature(input: &[u8]) -> bool {
         if let Some(hash) = token_hash_from_access_key_id(&signature.access_key) {
             assert!(access_key_id_for_hash(&hash).eq_ignore_ascii_case(&signature.access_key));
         }
-        let check =
-            |key| signature.verify(key, &head.method, &head.uri, &head.headers, HOST, UNIX_EPOCH + NOW);
-        assert!(check("another key").is_err(), "accepted a signature made with another key");
+        let check = |key| {
+            signature.verify(
+                key,
+                &head.method,
+                &head.uri,
+                &head.headers,
+                HOST,
+                UNIX_EPOCH + NOW,
+            )
+        };
+        assert!(
+            check("another key").is_err(),
+            "accepted a signature made with another key"
+        );
         check(SECRET_KEY)
     });
     match &result {
@@ -46,14 +66,16 @@ fn check_signature(input: &[u8]) -> bool {
             let path: Vec<u8> = percent_encoding::percent_decode_str(head.uri.path()).collect();
             assert_eq!((head.method.as_str(), &*path), ("GET", &b"/test.txt"[..]));
             let mut names = head.headers.keys().map(|name| name.as_str());
-            assert!(
-                names.all(|name| !name.starts_with("x-amz-")
-                    || matches!(name, "x-amz-date" | "x-amz-content-sha256"))
-            );
+            assert!(names.all(|name| !name.starts_with("x-amz-")
+                || matches!(name, "x-amz-date" | "x-amz-content-sha256")));
         }
         Err(error) => {
             let document = s3::error_xml("AccessDenied", &error.to_string(), head.uri.path(), "1");
-            assert_eq!(document.matches('<').count(), 11, "the request injects XML into the error");
+            assert_eq!(
+                document.matches('<').count(),
+                11,
+                "the request injects XML into the error"
+            );
         }
     }
     result.is_ok()
@@ -88,7 +110,10 @@ fn check_chunks(input: &[u8]) -> bool {
             while let Some(bytes) = decoder.decode(&mut buffer)? {
                 content.extend(bytes);
             }
-            assert!(buffer.len() <= 1024, "the decoder buffers more than one line");
+            assert!(
+                buffer.len() <= 1024,
+                "the decoder buffers more than one line"
+            );
         }
         Ok::<_, &str>((decoder.is_complete(), content, decoder.trailers))
     });

@@ -13,13 +13,18 @@ use crate::{
 };
 
 /// Input: one part that is a sealed secret, or two parts that are a policy in JSON and a value.
-pub(super) const TARGET: Target = Target { name: "sealed_secret", check, seeds };
+pub(super) const TARGET: Target = Target {
+    name: "sealed_secret",
+    check,
+    seeds,
+};
 
 const SECRET_CONTEXT: &str = "group/db";
 const VALUE: &[u8] = b"password";
 const MINIMAL_POLICY: &[u8] = br#"{"for":["db.corp:5432"],"use":["database"]}"#;
 
-static KEY: LazyLock<SiteKey> = LazyLock::new(|| SiteKey::from_text(&"k".repeat(32)).expect("a valid key"));
+static KEY: LazyLock<SiteKey> =
+    LazyLock::new(|| SiteKey::from_text(&"k".repeat(32)).expect("a valid key"));
 
 fn check(input: &[u8]) -> bool {
     let mut input = Input(input);
@@ -35,9 +40,17 @@ fn check_text(text: &str) -> bool {
         assert_eq!(key.to_string(), text.trim());
     }
     let is_well_formed = SealedSecret::parse(text).is_ok();
-    let Ok(opened) = KEY.open(SECRET_CONTEXT, text).map_err(|error| error.to_string()) else { return false };
+    let Ok(opened) = KEY
+        .open(SECRET_CONTEXT, text)
+        .map_err(|error| error.to_string())
+    else {
+        return false;
+    };
     // The fuzzer cannot encrypt, so only the seed opens.
-    assert!(is_well_formed && *opened.value == VALUE, "opened a modified secret");
+    assert!(
+        is_well_formed && *opened.value == VALUE,
+        "opened a modified secret"
+    );
     assert_eq!(
         Ok(opened.policy),
         SecretPolicy::from_json(MINIMAL_POLICY),
@@ -47,11 +60,20 @@ fn check_text(text: &str) -> bool {
 }
 
 fn check_round_trip(json: &[u8], value: &[u8]) -> bool {
-    let Ok(policy) = SecretPolicy::from_json(json) else { return false };
+    let Ok(policy) = SecretPolicy::from_json(json) else {
+        return false;
+    };
     // The policy appears in terminals and logs.
-    assert!(!policy.to_string().contains(char::is_control), "control character in {policy:?}");
-    let Ok(sealed) = KEY.public().seal(SECRET_CONTEXT, value, &policy) else { return false };
-    let opened = KEY.open(SECRET_CONTEXT, &sealed).expect("open what was sealed");
+    assert!(
+        !policy.to_string().contains(char::is_control),
+        "control character in {policy:?}"
+    );
+    let Ok(sealed) = KEY.public().seal(SECRET_CONTEXT, value, &policy) else {
+        return false;
+    };
+    let opened = KEY
+        .open(SECRET_CONTEXT, &sealed)
+        .expect("open what was sealed");
     assert_eq!((&opened.policy, &opened.value[..]), (&policy, value));
     let mut fields: Vec<_> = sealed.split('.').map(str::to_owned).collect();
     fields[2] = BASE64_URL_SAFE_NO_PAD.encode(MINIMAL_POLICY);
@@ -76,7 +98,10 @@ fn seeds() -> Vec<Vec<u8>> {
         "allow_weak_auth": true,
     });
     vec![
-        KEY.public().seal(SECRET_CONTEXT, VALUE, &minimal).expect("seal a secret").into_bytes(),
+        KEY.public()
+            .seal(SECRET_CONTEXT, VALUE, &minimal)
+            .expect("seal a secret")
+            .into_bytes(),
         join_parts(&[full.to_string().as_bytes(), VALUE]),
     ]
 }

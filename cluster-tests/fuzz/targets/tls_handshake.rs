@@ -16,7 +16,11 @@ use crate::{
 };
 
 /// Input: a write size, then what a client sends to the gateway.
-pub(super) const TARGET: Target = Target { name: "tls_client", check, seeds };
+pub(super) const TARGET: Target = Target {
+    name: "tls_client",
+    check,
+    seeds,
+};
 
 static SERVER_CONFIG: LazyLock<Arc<ServerConfig>> =
     LazyLock::new(|| server_config().expect("create a TLS configuration").into());
@@ -39,8 +43,13 @@ fn check(input: &[u8]) -> bool {
     let config = SERVER_CONFIG.clone();
     let mut handshake = EmbeddedHandshake::server(config.clone()).expect("a valid configuration");
     for piece in input.0.chunks(write_size) {
-        let Ok(is_complete) = handshake.process_input(piece) else { break };
-        assert!(!is_complete, "completed a handshake without a Finished message");
+        let Ok(is_complete) = handshake.process_input(piece) else {
+            break;
+        };
+        assert!(
+            !is_complete,
+            "completed a handshake without a Finished message"
+        );
         handshake.take_output();
     }
     let [whole, split] = [usize::MAX, write_size].map(|size| {
@@ -56,7 +65,10 @@ fn check(input: &[u8]) -> bool {
                 send_and_read_reply(client, input.0, size)
             )
         });
-        assert!(accepted.is_err(), "completed a handshake without a Finished message");
+        assert!(
+            accepted.is_err(),
+            "completed a handshake without a Finished message"
+        );
         server_name
     });
     assert_eq!(whole, split, "the result depends on how the input is split");
@@ -65,8 +77,9 @@ fn check(input: &[u8]) -> bool {
 
 fn seeds() -> Vec<Vec<u8>> {
     let seed = |max_fragment_size| {
-        let mut config =
-            ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let mut config = ClientConfig::builder()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
         config.max_fragment_size = max_fragment_size;
         config.alpn_protocols = vec![b"h2".to_vec()];
         let name = "localhost".try_into().expect("a valid name");

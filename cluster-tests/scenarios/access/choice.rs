@@ -13,7 +13,10 @@ fn unprotected_port_on_the_network_takes_a_choice() {
     let file = site.path("config.yaml");
     let assert_rejected = |args: &[&str]| {
         let output = site.run(args);
-        assert!(output.code == 2 && output.stderr.contains("without authentication"), "{args:?}: {output:?}");
+        assert!(
+            output.code == 2 && output.stderr.contains("without authentication"),
+            "{args:?}: {output:?}"
+        );
     };
     assert_rejected(&[
         "resources",
@@ -28,23 +31,43 @@ fn unprotected_port_on_the_network_takes_a_choice() {
     ]);
     let config = format!("{{resources: {{db: {{target: '{echo}', listen: '0.0.0.0:0'}}}}}}");
     fs::write(&file, &config).unwrap();
-    assert_rejected(&["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()]);
+    assert_rejected(&[
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "-f",
+        file.to_str().unwrap(),
+    ]);
     fs::write(&file, format!("groups: {{{GROUP}: {config}}}")).unwrap();
     assert_rejected(&["apply", "-f", file.to_str().unwrap()]);
 
     let loopback = site.create_resource("db", &echo);
     let without_choice = site.status()["revision"].to_string();
-    let update = ["resources", "update", "db", "--group", GROUP, "--listen", "0.0.0.0:0"];
+    let update = [
+        "resources",
+        "update",
+        "db",
+        "--group",
+        GROUP,
+        "--listen",
+        "0.0.0.0:0",
+    ];
     assert_rejected(&update);
     let opened = site.run_json(&[&update[..], &["--callers", "open"]].concat());
     assert_eq!(opened["auth"], "none");
     let listen: SocketAddr = opened["listen"].as_str().unwrap().parse().unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], listen.port()));
-    eventually("the port is open", TIMEOUT, || caller::open_echo(address).ok());
+    eventually("the port is open", TIMEOUT, || {
+        caller::open_echo(address).ok()
+    });
 
     // The address goes back with the access rule.
-    site.run(&["config", "rollback", &without_choice, "--group", GROUP]).assert_success();
-    eventually("the port is closed", TIMEOUT, || caller::connect(address).err());
+    site.run(&["config", "rollback", &without_choice, "--group", GROUP])
+        .assert_success();
+    eventually("the port is closed", TIMEOUT, || {
+        caller::connect(address).err()
+    });
     let shown = site.run_json(&["resources", "show", "db", "--group", GROUP]);
     assert_eq!(shown["listen"], loopback.to_string());
 }

@@ -40,18 +40,33 @@ impl ConnectJob {
         fs::write(&token_file, token).unwrap();
         let ca = site.ca_path();
         let source = format!("@{}", token_file.display());
-        let args = ["connect", "--api", url, "--ca", &ca, "--token", &source, "--proxy", "0"];
+        let args = [
+            "connect", "--api", url, "--ca", &ca, "--token", &source, "--proxy", "0",
+        ];
         let mut args = args.map(str::to_owned).to_vec();
         for name in resources {
             args.extend([format!("{GROUP}/{name}"), "--listen=0".to_owned()]);
         }
-        let mut process = Process::start("connect", &site.path(&name), &args, &LaunchEnv::background_job());
+        let mut process = Process::start(
+            "connect",
+            &site.path(&name),
+            &args,
+            &LaunchEnv::background_job(),
+        );
         let ready = process.wait_ready();
-        Self { process, ready, token_file }
+        Self {
+            process,
+            ready,
+            token_file,
+        }
     }
 
     pub(crate) fn port(&self, index: usize) -> SocketAddr {
-        self.ready["endpoints"][index]["listen"].as_str().unwrap().parse().unwrap()
+        self.ready["endpoints"][index]["listen"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     fn proxy(&self) -> SocketAddr {
@@ -65,7 +80,10 @@ impl ConnectJob {
     fn wait_for_log(&self, text: &str, count: usize) {
         let is_logged = || (self.process.log().matches(text).count() >= count).then_some(());
         eventually(
-            &format!("`{text}` is printed {count} times after:\n{}", self.process.log()),
+            &format!(
+                "`{text}` is printed {count} times after:\n{}",
+                self.process.log()
+            ),
             TIMEOUT,
             is_logged,
         );
@@ -74,7 +92,10 @@ impl ConnectJob {
 
 /// Runs `warren callers ARGS` and returns the new token.
 fn issue_token(site: &Site, args: &[&str]) -> String {
-    site.run_json(&[&["callers"], args].concat())["token"].as_str().unwrap().to_owned()
+    site.run_json(&[&["callers"], args].concat())["token"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 /// Reads up to and including the next empty line.
@@ -90,7 +111,9 @@ fn read_head(socket: &mut TcpStream) -> String {
 
 /// Sends a request on a kept-alive connection, and returns it in lowercase as the application received it.
 fn mirrored_request(socket: &mut TcpStream) -> String {
-    socket.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    socket
+        .write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        .unwrap();
     let response = read_head(socket);
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     read_head(socket).to_ascii_lowercase()
@@ -115,11 +138,24 @@ fn connect_switches_tokens_without_closing_connections() {
 
     job.write_token("wrn_mistyped");
     job.wait_for_log("keeping the old one", 1);
-    job.write_token(&issue_token(&site, &["create", "new", "--allow", "site/echo", "--allow", "site/web"]));
+    job.write_token(&issue_token(
+        &site,
+        &[
+            "create",
+            "new",
+            "--allow",
+            "site/echo",
+            "--allow",
+            "site/web",
+        ],
+    ));
     job.wait_for_log("Switched to the new token", 1);
     // The new token does not allow `other`, so that session lasts exactly as long as the old token.
     let (status, denial) = http::get(job.port(1), "/").unwrap();
-    assert!(status == 403 && denial.contains("`new` is not allowed"), "{status} {denial}");
+    assert!(
+        status == 403 && denial.contains("`new` is not allowed"),
+        "{status} {denial}"
+    );
     caller::round_trip(&mut other, b"the old token is valid").unwrap();
     site.run(&["callers", "delete", "old"]).assert_success();
     caller::wait_for_close(&mut other, TIMEOUT).unwrap();
@@ -132,9 +168,14 @@ fn connect_switches_tokens_without_closing_connections() {
     // With `rotate new > FILE`, the shell truncates the file first.
     job.write_token("");
     job.write_token(&issue_token(&site, &["rotate", "new"]));
-    assert_holds("connections outlive the rotation's grace period", Duration::from_millis(3_500), || {
-        caller::round_trip(&mut echo, b"rotated").is_ok() && mirrored_request(&mut web).starts_with("get /")
-    });
+    assert_holds(
+        "connections outlive the rotation's grace period",
+        Duration::from_millis(3_500),
+        || {
+            caller::round_trip(&mut echo, b"rotated").is_ok()
+                && mirrored_request(&mut web).starts_with("get /")
+        },
+    );
 
     site.run(&["callers", "delete", "new"]).assert_success();
     caller::wait_for_close(&mut echo, TIMEOUT).unwrap();
@@ -154,13 +195,27 @@ fn connect_tells_clients_why_and_recovers_with_a_new_token() {
         site.create_resource_with(protocol, target::refusing(), &[&flag]);
     }
     let create = |name: &str, lifetime: &str| {
-        issue_token(&site, &["create", name, "--allow", "site/*", "--expires", lifetime])
+        issue_token(
+            &site,
+            &["create", name, "--allow", "site/*", "--expires", lifetime],
+        )
     };
     site.create_resource("down", target::refusing());
-    let resources = ["tcp", "http", "postgres", "mysql", "sqlserver", "ldap", "down"];
+    let resources = [
+        "tcp",
+        "http",
+        "postgres",
+        "mysql",
+        "sqlserver",
+        "ldap",
+        "down",
+    ];
     let job = ConnectJob::start(&site, &site.url(), &create("first", "1h"), &resources);
     let (status, error) = http::get(job.port(6), "/").unwrap();
-    assert!(status == 503 && error.contains("resource site/down,"), "{status} {error}");
+    assert!(
+        status == 503 && error.contains("resource site/down,"),
+        "{status} {error}"
+    );
     job.write_token(&create("brief", "1s"));
     site.run(&["callers", "delete", "first"]).assert_success();
     let expired = "the token for `brief` has expired";
@@ -174,7 +229,11 @@ fn connect_tells_clients_why_and_recovers_with_a_new_token() {
     let cases: [(SocketAddr, &str, &str); 13] = [
         (job.port(1), curl, expired),
         (job.port(2), psql, expired),
-        (job.port(3), "mariadb --no-defaults --skip-ssl -h 127.0.0.1 -P $PORT -e 'SELECT 1'", expired),
+        (
+            job.port(3),
+            "mariadb --no-defaults --skip-ssl -h 127.0.0.1 -P $PORT -e 'SELECT 1'",
+            expired,
+        ),
         (job.port(4), tsql, expired),
         (job.port(5), ldapsearch, expired),
         // The protocol of a TCP resource is recognized from the request.
@@ -183,14 +242,28 @@ fn connect_tells_clients_why_and_recovers_with_a_new_token() {
         (job.port(0), &format!("PGSSLMODE=require {psql}"), expired),
         (job.port(0), tsql, expired),
         (job.port(0), ldapsearch, expired),
-        (job.proxy(), &format!("{proxied} http://127.0.0.1:$PORT"), expired),
-        (job.proxy(), &format!("{proxied} http://127.0.0.1:$PORT --proxytunnel"), expired),
-        (job.proxy(), &format!("{proxied} socks5h://127.0.0.1:$PORT"), "(2)"),
+        (
+            job.proxy(),
+            &format!("{proxied} http://127.0.0.1:$PORT"),
+            expired,
+        ),
+        (
+            job.proxy(),
+            &format!("{proxied} http://127.0.0.1:$PORT --proxytunnel"),
+            expired,
+        ),
+        (
+            job.proxy(),
+            &format!("{proxied} socks5h://127.0.0.1:$PORT"),
+            "(2)",
+        ),
     ];
     let mut mismatches = Vec::new();
     for (address, client, expected) in cases {
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("{client} 2>&1")]).env("PORT", address.port().to_string());
+        shell
+            .args(["-c", &format!("{client} 2>&1")])
+            .env("PORT", address.port().to_string());
         let output = String::from_utf8_lossy(&shell.output().unwrap().stdout).into_owned();
         if !output.contains(expected) {
             mismatches.push(format!("{client} at {address}: {output}"));
@@ -210,36 +283,72 @@ fn proxy_matches_resolved_addresses_and_unsupported_targets_are_explained() {
     let [checked, unchecked, forbidden] = [(); 3].map(|()| target::echo().port());
     site.create_resource("forbidden", format!("localhost:{forbidden}"));
     site.create_resource("checked", format!("localhost:{checked}"));
-    site.create_resource_with("unchecked", format!("localhost:{unchecked}"), &["--health-check", "off"]);
-    let token =
-        issue_token(&site, &["create", "etl", "--allow", "site/checked", "--allow", "site/unchecked"]);
+    site.create_resource_with(
+        "unchecked",
+        format!("localhost:{unchecked}"),
+        &["--health-check", "off"],
+    );
+    let token = issue_token(
+        &site,
+        &[
+            "create",
+            "etl",
+            "--allow",
+            "site/checked",
+            "--allow",
+            "site/unchecked",
+        ],
+    );
     let job = ConnectJob::start(&site, &site.url(), &token, &[]);
     let connect = |host: &str, port: u16| {
         let mut socket = caller::connect(job.proxy()).unwrap();
         write!(socket, "CONNECT {host}:{port} HTTP/1.1\r\n\r\n").unwrap();
         match read_head(&mut socket).starts_with("HTTP/1.1 200") {
-            true => caller::round_trip(&mut socket, b"by address").map_err(|error| error.to_string()),
+            true => {
+                caller::round_trip(&mut socket, b"by address").map_err(|error| error.to_string())
+            }
             false => Err(std::io::read_to_string(socket).unwrap()),
         }
     };
     for port in [checked, unchecked] {
-        eventually("the target is reachable by its address", TIMEOUT, || connect("127.0.0.1", port).ok());
+        eventually("the target is reachable by its address", TIMEOUT, || {
+            connect("127.0.0.1", port).ok()
+        });
     }
     connect("[::ffff:127.0.0.1]", checked).unwrap();
     let denied = connect("127.0.0.1", forbidden).unwrap_err();
-    assert!(denied.contains("not allowed") && !denied.contains("forbidden"), "{denied}");
+    assert!(
+        denied.contains("not allowed") && !denied.contains("forbidden"),
+        "{denied}"
+    );
     let unknown = connect("127.0.0.2", unchecked).unwrap_err();
     assert!(unknown.contains("include site/unchecked"), "{unknown}");
 
     for (target, code, expected) in [
         ("udp://127.0.0.1:161", 2, "UDP is not supported"),
         ("127.0.0.1:161/udp", 2, "UDP is not supported"),
-        (r"db.corp\SQLEXPRESS", 2, "clear TCP Dynamic Ports, set TCP Port and restart the instance"),
+        (
+            r"db.corp\SQLEXPRESS",
+            2,
+            "clear TCP Dynamic Ports, set TCP Port and restart the instance",
+        ),
         ("127.0.0.1:161", 0, "SNMP over UDP"),
     ] {
-        let create = ["resources", "create", "new", "--group", GROUP, "--listen", "127.0.0.1:0", "--target"];
+        let create = [
+            "resources",
+            "create",
+            "new",
+            "--group",
+            GROUP,
+            "--listen",
+            "127.0.0.1:0",
+            "--target",
+        ];
         let output = site.run(&[&create[..], &[target]].concat());
-        assert!(output.code == code && output.stderr.contains(expected), "{target}: {output:?}");
+        assert!(
+            output.code == code && output.stderr.contains(expected),
+            "{target}: {output:?}"
+        );
     }
 }
 
@@ -253,16 +362,30 @@ fn main_port_accepts_direct_tls_without_a_host_name() {
         let length = u32::try_from(body.len() + 4).unwrap().to_be_bytes();
         [tag.as_bytes(), &length, body.as_bytes()].concat()
     };
-    for (name, expected) in
-        [("127.0.0.1", "shop/app"), ("nothing--site.db.example.com", "no resource matches")]
-    {
-        let mut stream = credentials.connect(fixture.site.listen_addr(), name, "postgresql").unwrap();
+    for (name, expected) in [
+        ("127.0.0.1", "shop/app"),
+        ("nothing--site.db.example.com", "no resource matches"),
+    ] {
+        let mut stream = credentials
+            .connect(fixture.site.listen_addr(), name, "postgresql")
+            .unwrap();
         assert_eq!(stream.conn.alpn_protocol(), Some(&b"postgresql"[..]));
-        stream.write_all(&message("", "\0\x03\0\0user\0etl\0database\0site.shop\0\0")).unwrap();
+        stream
+            .write_all(&message("", "\0\x03\0\0user\0etl\0database\0site.shop\0\0"))
+            .unwrap();
         stream.read_exact(&mut [0; 9]).unwrap();
         let password = format!("{}\0", fixture.token);
         let query = "SELECT current_database() || '/' || user\0";
-        stream.write_all(&[message("p", &password), message("Q", query), message("X", "")].concat()).unwrap();
+        stream
+            .write_all(
+                &[
+                    message("p", &password),
+                    message("Q", query),
+                    message("X", ""),
+                ]
+                .concat(),
+            )
+            .unwrap();
         let mut response = Vec::new();
         // The connection may end without a TLS `close_notify`.
         let _ = stream.read_to_end(&mut response);
@@ -278,10 +401,20 @@ fn exec_unsets_ambiguous_variables_and_reports_a_signal() {
         site.create_resource_with(name, "127.0.0.1:5432", &["--health-check", "off"]);
     }
     let token = issue_token(&site, &["create", "etl", "--allow", "site/*"]);
-    let script = "echo ${PGPORT-unset} ${WARREN_ADDR_A_B-unset} ${WARREN_ADDR_SITE_C%:*} >&2; kill -KILL $$";
+    let script =
+        "echo ${PGPORT-unset} ${WARREN_ADDR_A_B-unset} ${WARREN_ADDR_SITE_C%:*} >&2; kill -KILL $$";
     let mut connect = site.cli();
     connect.envs([("WARREN_TOKEN", token.as_str()), ("PGPORT", "1")]);
-    connect.args(["connect", "--listen=0", "--listen=0", "--listen=0", "--exec", "sh", "-c", script]);
+    connect.args([
+        "connect",
+        "--listen=0",
+        "--listen=0",
+        "--listen=0",
+        "--exec",
+        "sh",
+        "-c",
+        script,
+    ]);
     let output = connect.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stderr.contains("unset unset 127.0.0.1\n"), "{stderr}");

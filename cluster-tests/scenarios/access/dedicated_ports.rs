@@ -30,14 +30,27 @@ use warren_testkit::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn lease(site: &Site, name: &str, resource: &str, flags: &[&str]) -> SocketAddr {
-    let create = ["callers", "create", name, "--allow", resource, "--dedicated-port"];
+    let create = [
+        "callers",
+        "create",
+        name,
+        "--allow",
+        resource,
+        "--dedicated-port",
+    ];
     endpoint_address(&site.run_json(&[&create, flags].concat()))
 }
 
 fn endpoint_address(caller: &Value) -> SocketAddr {
     let endpoint = &caller["endpoints"][0];
     assert_eq!(endpoint["auth"], "dedicated_port", "{caller}");
-    format!("{}:{}", endpoint["host"].as_str().unwrap(), endpoint["port"]).parse().unwrap()
+    format!(
+        "{}:{}",
+        endpoint["host"].as_str().unwrap(),
+        endpoint["port"]
+    )
+    .parse()
+    .unwrap()
 }
 
 fn at_second_gateway(address: SocketAddr) -> SocketAddr {
@@ -45,31 +58,53 @@ fn at_second_gateway(address: SocketAddr) -> SocketAddr {
 }
 
 fn wait_until_refused(address: SocketAddr) {
-    eventually("the port refuses connections", TIMEOUT, || caller::connect(address).err());
+    eventually("the port refuses connections", TIMEOUT, || {
+        caller::connect(address).err()
+    });
 }
 
 /// Asserts that no session opens a second from now. A slow machine only checks later.
 fn assert_unserved_after_one_second(addresses: &[SocketAddr]) {
     sleep_until(Instant::now() + Duration::from_secs(1));
     for address in addresses {
-        assert!(caller::open_echo(*address).is_err(), "{address} is still served");
+        assert!(
+            caller::open_echo(*address).is_err(),
+            "{address} is still served"
+        );
     }
 }
 
 #[test]
 fn dedicated_port_follows_its_caller() {
-    let mut site = Site::builder().gateway_args(&["--dedicated-ports", "16000-16007"]).start();
+    let mut site = Site::builder()
+        .gateway_args(&["--dedicated-ports", "16000-16007"])
+        .start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
-    site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--callers", "token"]);
+    site.create_resource_with(
+        "web",
+        http_app::mirror(),
+        &["--http", "on", "--callers", "token"],
+    );
 
     let first = lease(&site, "run", "site/echo", &[]);
     let (mut session, _) = caller::open_echo(first).unwrap();
     assert_eq!(site.sessions("echo")[0]["caller_name"], "run");
-    let updated = site.run_json(&["callers", "update", "run", "--allow", "site/echo", "--allow", "site/web"]);
+    let updated = site.run_json(&[
+        "callers",
+        "update",
+        "run",
+        "--allow",
+        "site/echo",
+        "--allow",
+        "site/web",
+    ]);
     caller::round_trip(&mut session, b"an update keeps the port").unwrap();
-    let web = SocketAddr::new(first.ip(), updated["dedicated_ports"][1]["port"].as_u64().unwrap() as u16);
+    let web = SocketAddr::new(
+        first.ip(),
+        updated["dedicated_ports"][1]["port"].as_u64().unwrap() as u16,
+    );
     assert_eq!(http::get(web, "/").unwrap().0, 200);
     site.run_json(&["callers", "update", "run", "--allow", "site/echo"]);
     wait_until_refused(web);
@@ -77,34 +112,63 @@ fn dedicated_port_follows_its_caller() {
     let web = lease(&site, "reader", "site/web", &[]);
     site.run_json(&["resources", "delete", "web", "--group", GROUP]);
     wait_until_refused(web);
-    site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--callers", "token"]);
-    assert_eq!(site.run_json(&["callers", "show", "reader"])["dedicated_ports"], Value::Array(Vec::new()));
+    site.create_resource_with(
+        "web",
+        http_app::mirror(),
+        &["--http", "on", "--callers", "token"],
+    );
+    assert_eq!(
+        site.run_json(&["callers", "show", "reader"])["dedicated_ports"],
+        Value::Array(Vec::new())
+    );
 
     let second = endpoint_address(&site.run_json(&["callers", "rotate", "run"]));
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     wait_until_refused(first);
     let viewer = site.run_json(&["users", "create", "viewer", "--role", "viewer"]);
-    let shown = site
-        .run_with_env(&["callers", "show", "run"], &[("WARREN_TOKEN", viewer["token"].as_str().unwrap())]);
-    assert_eq!(shown.try_json().unwrap()["dedicated_ports"], Value::Array(Vec::new()));
+    let shown = site.run_with_env(
+        &["callers", "show", "run"],
+        &[("WARREN_TOKEN", viewer["token"].as_str().unwrap())],
+    );
+    assert_eq!(
+        shown.try_json().unwrap()["dedicated_ports"],
+        Value::Array(Vec::new())
+    );
 
-    let elsewhere = lease(&site, "far", "site/echo", &["--allowed-networks", "192.0.2.0/24"]);
+    let elsewhere = lease(
+        &site,
+        "far",
+        "site/echo",
+        &["--allowed-networks", "192.0.2.0/24"],
+    );
     assert!(caller::open_echo(elsewhere).is_err());
 
     // Three ports remain, and those that were released may be reused.
     let exhausted = (0..7).find_map(|number| {
         let name = format!("filler-{number}");
-        let output = site.run(&["callers", "create", &name, "--allow", "site/echo", "--dedicated-port"]);
+        let output = site.run(&[
+            "callers",
+            "create",
+            &name,
+            "--allow",
+            "site/echo",
+            "--dedicated-port",
+        ]);
         (output.code != 0).then_some((name, output.stderr))
     });
     let (name, error) = exhausted.expect("the range is exhausted");
-    assert!(error.contains("port range 16000-16007 is exhausted"), "{error}");
+    assert!(
+        error.contains("port range 16000-16007 is exhausted"),
+        "{error}"
+    );
     assert_ne!(site.run(&["callers", "show", &name]).code, 0);
     caller::open_echo(second).unwrap();
 
     site.kill_gateway();
     site.restart_gateway();
-    let ((mut session, _), _) = eventually("the port is back", TIMEOUT, || caller::open_echo(second).ok());
+    let ((mut session, _), _) = eventually("the port is back", TIMEOUT, || {
+        caller::open_echo(second).ok()
+    });
     site.run_json(&["callers", "delete", "run"]);
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     wait_until_refused(second);
@@ -112,9 +176,18 @@ fn dedicated_port_follows_its_caller() {
 
 #[test]
 fn deleting_a_group_does_not_reset_its_customers_quota() {
-    let mut site = Site::builder().gateway_args(&["--dedicated-ports", "16310-16314"]).start();
+    let mut site = Site::builder()
+        .gateway_args(&["--dedicated-ports", "16310-16314"])
+        .start();
     let try_lease = |site: &Site, name: &str, group: &str| {
-        site.run(&["callers", "create", name, "--allow", &format!("{group}/db"), "--dedicated-port"])
+        site.run(&[
+            "callers",
+            "create",
+            name,
+            "--allow",
+            &format!("{group}/db"),
+            "--dedicated-port",
+        ])
     };
     site.run_json(&["customers", "create", "acme"]);
     site.run_json(&["groups", "create", "old", "--customer", "acme"]);
@@ -132,7 +205,10 @@ fn deleting_a_group_does_not_reset_its_customers_quota() {
 
     // A port that was leased before its resource existed is kept.
     site.create_resource_with("db", target::echo(), &["--callers", "token"]);
-    assert_eq!(site.run_json(&["callers", "show", "other"])["dedicated_ports"][0]["resource"], "site/db");
+    assert_eq!(
+        site.run_json(&["callers", "show", "other"])["dedicated_ports"][0]["resource"],
+        "site/db"
+    );
 }
 
 /// Two gateways with agents of the groups `site` and `acme/plant`. The second reaches the store through a relay.
@@ -154,28 +230,60 @@ impl TwoGateways {
         let store = postgres.create_database("warren");
         let [key, config] =
             ["operator.key", "gateway.yaml"].map(|name| postgres.data_dir().with_file_name(name));
-        fs::write(&config, format!("ingress: {{dedicated_ports: {ports}, {setting}}}")).unwrap();
-        let shared =
-            ["--operator-key-file", key.to_str().unwrap(), "--config", config.to_str().unwrap(), "--store"];
-        let mut site = Site::builder().gateway_args(&shared).gateway_args(&[&store]).start();
+        fs::write(
+            &config,
+            format!("ingress: {{dedicated_ports: {ports}, {setting}}}"),
+        )
+        .unwrap();
+        let shared = [
+            "--operator-key-file",
+            key.to_str().unwrap(),
+            "--config",
+            config.to_str().unwrap(),
+            "--store",
+        ];
+        let mut site = Site::builder()
+            .gateway_args(&shared)
+            .gateway_args(&[&store])
+            .start();
         let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
-        let relayed = format!("postgres://warren@{}/warren?sslmode=disable", store_relay.address());
+        let relayed = format!(
+            "postgres://warren@{}/warren?sslmode=disable",
+            store_relay.address()
+        );
         let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&relayed]].concat());
         let site_key = site.site_key();
-        site.add_agent("agent", &["--gateway", &second.url, "--site-key", &site_key]);
+        site.add_agent(
+            "agent",
+            &["--gateway", &second.url, "--site-key", &site_key],
+        );
         site.wait_for_members(1);
-        Self { site, second, store_relay, postgres }
+        Self {
+            site,
+            second,
+            store_relay,
+            postgres,
+        }
     }
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn dedicated_port_closes_at_every_gateway() {
-    let TwoGateways { site, store_relay, .. } = &TwoGateways::start("16100-16199");
+    let TwoGateways {
+        site, store_relay, ..
+    } = &TwoGateways::start("16100-16199");
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
     let open_at_both = |address| {
         [address, at_second_gateway(address)].map(|address| {
-            (address, eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0)
+            (
+                address,
+                eventually("the port is served", TIMEOUT, || {
+                    caller::open_echo(address).ok()
+                })
+                .0
+                .0,
+            )
         })
     };
     let wait_until_closed = |sessions: [(SocketAddr, _); 2]| {
@@ -222,20 +330,46 @@ fn dedicated_port_closes_at_every_gateway() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
-    let TwoGateways { site, store_relay, postgres, .. } = &TwoGateways::start("16300-16309");
+    let TwoGateways {
+        site,
+        store_relay,
+        postgres,
+        ..
+    } = &TwoGateways::start("16300-16309");
     let server = format!("127.0.0.1:{}", postgres.port());
     eventually("the password is set", TIMEOUT, || {
-        (site.set_secret("db", "unused", &["--for", &server, "--min-tls", "none"]).code == 0).then_some(())
+        (site
+            .set_secret("db", "unused", &["--for", &server, "--min-tls", "none"])
+            .code
+            == 0)
+            .then_some(())
     });
-    let login = ["--postgres", "user=warren,password=secret:db,database=postgres,tls=off"];
+    let login = [
+        "--postgres",
+        "user=warren,password=secret:db,database=postgres,tls=off",
+    ];
     site.create_resource_with("db", &server, &login);
-    let caller = site.run_json(&["callers", "create", "run", "--allow", "site/db", "--dedicated-port"]);
+    let caller = site.run_json(&[
+        "callers",
+        "create",
+        "run",
+        "--allow",
+        "site/db",
+        "--dedicated-port",
+    ]);
     let port = endpoint_address(&caller).port();
     let token = caller["token"].as_str().unwrap();
     let options = format!("host=127.0.0.2 port={port} user=run password={token} dbname=postgres");
     let (mut psql, _) = eventually("the query has started", TIMEOUT, || {
         let mut psql = Command::new(postgres.tool_path("psql"));
-        psql.args(["-X", &options, "-c", "SELECT 1", "-c", "SELECT pg_sleep(600)"]);
+        psql.args([
+            "-X",
+            &options,
+            "-c",
+            "SELECT 1",
+            "-c",
+            "SELECT pg_sleep(600)",
+        ]);
         let mut psql = psql.stdout(Stdio::piped()).spawn().unwrap();
         if psql.stdout.as_mut().unwrap().read_exact(&mut [0]).is_ok() {
             return Some(psql);
@@ -255,7 +389,13 @@ fn sessions_outlast_only_a_short_outage_of_the_store() {
         &TwoGateways::start_with("16320-16329", "dedicated_port_outage_timeout: 30s");
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
     let address = lease(site, "run", "site/echo", &[]);
-    let open = || eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0;
+    let open = || {
+        eventually("the port is served", TIMEOUT, || {
+            caller::open_echo(address).ok()
+        })
+        .0
+        .0
+    };
     let mut session = open();
     postgres.stop();
     wait_until_refused(address);
@@ -271,12 +411,20 @@ fn running_gateways_notice_that_the_store_went_back_in_time() {
     let TwoGateways { site, postgres, .. } = &TwoGateways::start("16330-16339");
     let run_sql = |statements: &str| {
         let mut psql = Command::new(postgres.tool_path("psql"));
-        let output = psql.args(["-X", &postgres.url("warren"), "-c", statements]).output().unwrap();
+        let output = psql
+            .args(["-X", &postgres.url("warren"), "-c", statements])
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
     };
     let open_at_both = |address| {
-        [address, at_second_gateway(address)]
-            .map(|address| eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0)
+        [address, at_second_gateway(address)].map(|address| {
+            eventually("the port is served", TIMEOUT, || {
+                caller::open_echo(address).ok()
+            })
+            .0
+            .0
+        })
     };
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
     let [kept, deleted] = ["kept", "deleted"].map(|name| lease(site, name, "site/echo", &[]));
@@ -320,27 +468,52 @@ fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
     let run_store_command = |site: &Site, flag: &str| {
         let data = data.to_str().unwrap();
         let backup = backup.to_str().unwrap();
-        site.run(&["gateway", "--data-dir", data, flag, backup]).assert_success();
+        site.run(&["gateway", "--data-dir", data, flag, backup])
+            .assert_success();
     };
     let address = lease(&site, "first", "site/first", &[]);
     run_store_command(&site, "--export");
     site.run_json(&["callers", "delete", "first"]);
-    let create = ["callers", "create", "second", "--allow", "site/second", "--dedicated-port"];
-    eventually("the port is reused", TIMEOUT, || (site.run(&create).code == 0).then_some(()));
+    let create = [
+        "callers",
+        "create",
+        "second",
+        "--allow",
+        "site/second",
+        "--dedicated-port",
+    ];
+    eventually("the port is reused", TIMEOUT, || {
+        (site.run(&create).code == 0).then_some(())
+    });
     assert_eq!(caller::read_text(address).unwrap(), "second");
 
     site.kill_gateway();
     // With its journal, the gateway would delete the first lease again.
-    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm", "revocations.journal"] {
+    for name in [
+        "gateway.db",
+        "gateway.db-wal",
+        "gateway.db-shm",
+        "revocations.journal",
+    ] {
         drop(fs::remove_file(data.join(name)));
     }
     run_store_command(&site, "--import");
     let restored_at = Instant::now();
     site.restart_gateway();
-    eventually("the port is open", TIMEOUT, || caller::connect(address).ok());
+    eventually("the port is open", TIMEOUT, || {
+        caller::connect(address).ok()
+    });
     // A slow machine only gets here later.
-    assert!(restored_at.elapsed() >= QUARANTINE, "the port opened during its quarantine");
-    assert_eq!(eventually("the port is served", TIMEOUT, || caller::read_text(address).ok()).0, "first");
+    assert!(
+        restored_at.elapsed() >= QUARANTINE,
+        "the port opened during its quarantine"
+    );
+    assert_eq!(
+        eventually("the port is served", TIMEOUT, || caller::read_text(address)
+            .ok())
+        .0,
+        "first"
+    );
 }
 
 /// The first gateway listens on all addresses, has no tunnel, and misses changes to the resource.
@@ -350,12 +523,22 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
-    let shared =
-        ["--operator-key-file", key.to_str().unwrap(), "--dedicated-ports", "16350-16359", "--store"];
+    let shared = [
+        "--operator-key-file",
+        key.to_str().unwrap(),
+        "--dedicated-ports",
+        "16350-16359",
+        "--store",
+    ];
     let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
-    let relayed = format!("postgres://warren@{}/warren?sslmode=disable", store_relay.address());
-    let site =
-        Site::builder().gateway_args(&shared).gateway_args(&[&relayed, "--ingress-host", "0.0.0.0"]).start();
+    let relayed = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        store_relay.address()
+    );
+    let site = Site::builder()
+        .gateway_args(&shared)
+        .gateway_args(&[&relayed, "--ingress-host", "0.0.0.0"])
+        .start();
     // This gateway binds the port before the other one can.
     let echo = target::echo().to_string();
     let created = site.run_json(&[
@@ -375,21 +558,53 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
     let data = site.path("agent/data").display().to_string();
     let token = site.create_token(&[]);
     let ca = site.ca_path();
-    let args = ["agent", "--name", "agent", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
-    let args = args.into_iter().chain(["--gateway", &second.url, "--token", &token, "--ca", &ca]);
+    let args = [
+        "agent",
+        "--name",
+        "agent",
+        "--peer-listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        &data,
+    ];
+    let args = args
+        .into_iter()
+        .chain(["--gateway", &second.url, "--token", &token, "--ca", &ca]);
     let _agent = site.launch_agent("agent", args.map(String::from).collect(), &[]);
-    eventually("sessions are forwarded", TIMEOUT, || caller::open_echo(address).ok());
+    eventually("sessions are forwarded", TIMEOUT, || {
+        caller::open_echo(address).ok()
+    });
 
     store_relay.black_hole(&Direction::BOTH);
-    for (access, is_allowed) in [("auto", false), ("open", true), ("token", false), ("open", true)] {
-        let update = ["resources", "update", "db", "--group", GROUP, "--callers", access];
+    for (access, is_allowed) in [
+        ("auto", false),
+        ("open", true),
+        ("token", false),
+        ("open", true),
+    ] {
+        let update = [
+            "resources",
+            "update",
+            "db",
+            "--group",
+            GROUP,
+            "--callers",
+            access,
+        ];
         eventually("the resource is updated", TIMEOUT, || {
-            (site.run_with_env(&update, &[("WARREN_API", &second.url)]).code == 0).then_some(())
+            (site
+                .run_with_env(&update, &[("WARREN_API", &second.url)])
+                .code
+                == 0)
+                .then_some(())
         });
         eventually(&format!("`callers: {access}` applies"), TIMEOUT, || {
             (caller::open_echo(address).is_ok() == is_allowed).then_some(())
         });
-        assert!(caller::connect(address).is_ok(), "the first gateway has learned of the change");
+        assert!(
+            caller::connect(address).is_ok(),
+            "the first gateway has learned of the change"
+        );
     }
 }
 
@@ -401,13 +616,28 @@ fn reused_port_never_leads_to_another_customer() {
     site.run_json(&["customers", "create", "acme"]);
     site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
     let token = site.run_json(&["tokens", "create", "--group", "acme/plant"]);
-    let mut agent = site.start_agent("plant", token["token"].as_str().unwrap(), &["--gateway", &second.url]);
+    let mut agent = site.start_agent(
+        "plant",
+        token["token"].as_str().unwrap(),
+        &["--gateway", &second.url],
+    );
     agent.process.wait_ready();
     for group in [GROUP, "acme/plant"] {
         let greeter = target::greeter(group).to_string();
-        let create =
-            ["resources", "create", "db", "--group", group, "--target", &greeter, "--callers", "token"];
-        eventually("the resource exists", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
+        let create = [
+            "resources",
+            "create",
+            "db",
+            "--group",
+            group,
+            "--target",
+            &greeter,
+            "--callers",
+            "token",
+        ];
+        eventually("the resource exists", TIMEOUT, || {
+            site.run(&create).resource_exists().then_some(())
+        });
     }
     let owners = std::sync::Mutex::new(BTreeMap::new());
     let is_done = AtomicBool::new(false);
@@ -429,7 +659,12 @@ fn reused_port_never_leads_to_another_customer() {
         let mut moved = 0;
         eventually("ports change hands", TIMEOUT * 3, || {
             let allow = vec![format!("{group}/db")];
-            let request = CreateCallerRequest { name: name.clone(), allow, ttl: None, dedicated_port: true };
+            let request = CreateCallerRequest {
+                name: name.clone(),
+                allow,
+                ttl: None,
+                dedicated_port: true,
+            };
             let created: CreateCallerResponse = match api.call("Callers/Create", request, TIMEOUT) {
                 Ok(created) => created,
                 Err(RpcError::Status { reason, .. })
@@ -441,17 +676,30 @@ fn reused_port_never_leads_to_another_customer() {
             };
             let address = SocketAddr::from(([127, 0, 0, 1], created.endpoints[0].port as u16));
             moved += usize::from(
-                owners.lock().unwrap().insert(address, group).is_some_and(|previous| previous != group),
+                owners
+                    .lock()
+                    .unwrap()
+                    .insert(address, group)
+                    .is_some_and(|previous| previous != group),
             );
             for address in [address, at_second_gateway(address)] {
                 assert_eq!(
-                    eventually("the port is served", TIMEOUT, || caller::read_text(address).ok()).0,
+                    eventually("the port is served", TIMEOUT, || caller::read_text(address)
+                        .ok())
+                    .0,
                     group
                 );
             }
             let released = Instant::now();
-            let EmptyResponse {} =
-                api.call("Callers/Delete", DeleteCallerRequest { caller: name.clone() }, TIMEOUT).unwrap();
+            let EmptyResponse {} = api
+                .call(
+                    "Callers/Delete",
+                    DeleteCallerRequest {
+                        caller: name.clone(),
+                    },
+                    TIMEOUT,
+                )
+                .unwrap();
             for address in [address, at_second_gateway(address)] {
                 let reached = caller::read_text(address).unwrap_or_default();
                 let is_quarantined = released.elapsed() < Duration::from_secs(9);
@@ -461,13 +709,20 @@ fn reused_port_never_leads_to_another_customer() {
                 );
             }
             // The first customer stops for a while, so that its ports leave the quarantine.
-            let is_finished = if group == GROUP { owners.lock().unwrap().len() >= 10 } else { moved > 0 };
+            let is_finished = if group == GROUP {
+                owners.lock().unwrap().len() >= 10
+            } else {
+                moved > 0
+            };
             is_done.fetch_or(moved > 0, Relaxed);
             (is_finished || is_done.load(Relaxed)).then_some(())
         });
     };
     thread::scope(|scope| {
-        for (worker, group) in [GROUP, GROUP, "acme/plant", "acme/plant"].into_iter().enumerate() {
+        for (worker, group) in [GROUP, GROUP, "acme/plant", "acme/plant"]
+            .into_iter()
+            .enumerate()
+        {
             scope.spawn(move || churn(group, worker));
         }
     });

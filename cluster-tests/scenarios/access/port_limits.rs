@@ -11,37 +11,89 @@ fn free_port() -> u16 {
 #[test]
 fn only_global_admins_bind_ports_outside_the_configured_ranges() {
     // Below the ephemeral range and `ingress.ports`, so no other test uses it.
-    let listed = (15_000..16_000).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
-    let mut site = Site::builder().gateway_config(&format!("ingress: {{allowed_ports: [{listed}]}}")).start();
+    let listed = (15_000..16_000)
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap();
+    let mut site = Site::builder()
+        .gateway_config(&format!("ingress: {{allowed_ports: [{listed}]}}"))
+        .start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
     let echo = target::echo().to_string();
     let assigned = free_port().to_string();
-    site.run_json(&["resources", "create", "db", "--group", GROUP, "--target", &echo, "--listen", &assigned]);
+    site.run_json(&[
+        "resources",
+        "create",
+        "db",
+        "--group",
+        GROUP,
+        "--target",
+        &echo,
+        "--listen",
+        &assigned,
+    ]);
     let revision = site.status()["revision"].clone();
 
     let outside = free_port().to_string();
     let file = site.path("config.yaml");
-    let set = ["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()];
-    let create = ["resources", "create", "new", "--group", GROUP, "--target", &echo, "--listen"];
-    let document =
-        |name: &str, port: &str| format!("resources: {{{name}: {{target: '{echo}', listen: {port}}}}}");
+    let set = [
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "-f",
+        file.to_str().unwrap(),
+    ];
+    let create = [
+        "resources",
+        "create",
+        "new",
+        "--group",
+        GROUP,
+        "--target",
+        &echo,
+        "--listen",
+    ];
+    let document = |name: &str, port: &str| {
+        format!("resources: {{{name}: {{target: '{echo}', listen: {port}}}}}")
+    };
     let users = [
         &["users", "create", "global-operator", "--role", "operator"][..],
-        &["users", "create", "group-admin", "--role", "admin", "--group", GROUP],
+        &[
+            "users",
+            "create",
+            "group-admin",
+            "--role",
+            "admin",
+            "--group",
+            GROUP,
+        ],
     ];
     let tokens = users.map(|user| site.run_json(user)["token"].as_str().unwrap().to_owned());
     for token in &tokens {
         let assert_denied = |args: &[&str]| {
             let answer = site.run_with_env(args, &[("WARREN_TOKEN", token)]);
-            assert!(answer.code == 3 && answer.stderr.contains("is not allowed"), "{args:?}: {answer:?}");
+            assert!(
+                answer.code == 3 && answer.stderr.contains("is not allowed"),
+                "{args:?}: {answer:?}"
+            );
         };
-        for listen in
-            [outside.clone(), format!("localhost:{outside}"), format!("[::ffff:127.0.0.1]:{outside}")]
-        {
+        for listen in [
+            outside.clone(),
+            format!("localhost:{outside}"),
+            format!("[::ffff:127.0.0.1]:{outside}"),
+        ] {
             assert_denied(&[&create[..], &[&listen]].concat());
         }
-        assert_denied(&["resources", "update", "db", "--group", GROUP, "--listen", &outside]);
+        assert_denied(&[
+            "resources",
+            "update",
+            "db",
+            "--group",
+            GROUP,
+            "--listen",
+            &outside,
+        ]);
         // The last document takes over the port of a resource that it deletes.
         for (name, port) in [("db", &outside), ("new", &outside), ("new", &assigned)] {
             fs::write(&file, document(name, port)).unwrap();
@@ -58,10 +110,25 @@ fn only_global_admins_bind_ports_outside_the_configured_ranges() {
         .assert_success()
         .try_json()
         .unwrap();
-    let port: u16 = created["listen"].as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap();
+    let port: u16 = created["listen"]
+        .as_str()
+        .unwrap()
+        .rsplit(':')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap();
     assert!((20_000..30_000).contains(&port), "{created}");
     site.run_with_env(
-        &["resources", "update", "new", "--group", GROUP, "--listen", &listed.to_string()],
+        &[
+            "resources",
+            "update",
+            "new",
+            "--group",
+            GROUP,
+            "--listen",
+            &listed.to_string(),
+        ],
         &env,
     )
     .assert_success();

@@ -28,14 +28,17 @@ const fn always(_: &Cell) -> bool {
 }
 
 fn removals() -> Vec<Removal> {
-    let removal =
-        |name, affects: fn(&Cell) -> bool, reason, remove: fn(&Fixture), restore: fn(&mut Fixture)| Removal {
-            name,
-            affects,
-            reason,
-            remove,
-            restore,
-        };
+    let removal = |name,
+                   affects: fn(&Cell) -> bool,
+                   reason,
+                   remove: fn(&Fixture),
+                   restore: fn(&mut Fixture)| Removal {
+        name,
+        affects,
+        reason,
+        remove,
+        restore,
+    };
     vec![
         removal(
             "lock the callers",
@@ -77,7 +80,12 @@ fn removals() -> Vec<Removal> {
             "deny the destinations in the group's config",
             |cell| !cell.kind.is_local(),
             "denied by the group's config",
-            |it| it.apply_config("127.0.0.0/8", json!({ "destinations": { "deny": ["127.0.0.0/8"] } })),
+            |it| {
+                it.apply_config(
+                    "127.0.0.0/8",
+                    json!({ "destinations": { "deny": ["127.0.0.0/8"] } }),
+                )
+            },
             Fixture::reset_config,
         ),
         removal(
@@ -161,20 +169,29 @@ fn removed_access_ends_open_sessions_and_refuses_new_ones() {
         fixture.fill_with_open_sessions(&mut open);
         (removal.remove)(&fixture);
         let removed_at = Instant::now();
-        for (cell, client) in Cell::all().zip(&mut open).filter(|(cell, _)| (removal.affects)(cell)) {
+        for (cell, client) in Cell::all()
+            .zip(&mut open)
+            .filter(|(cell, _)| (removal.affects)(cell))
+        {
             let mut client = client.take().unwrap();
             eventually(&format!("{}: {cell:?} ends", removal.name), TIMEOUT, || {
                 client.has_ended().then_some(())
             });
         }
-        println!("{}: all sessions ended after {:.2?}", removal.name, removed_at.elapsed());
+        println!(
+            "{}: all sessions ended after {:.2?}",
+            removal.name,
+            removed_at.elapsed()
+        );
         let remaining = open.iter().flatten().count();
         eventually("the agent has closed them too", TIMEOUT, || {
             fixture.has_sessions(remaining).then_some(())
         });
 
         for cell in Cell::all().filter(removal.affects) {
-            let error = fixture.try_once(cell).expect_err(&format!("{}: {cell:?} is refused", removal.name));
+            let error = fixture
+                .try_once(cell)
+                .expect_err(&format!("{}: {cell:?} is refused", removal.name));
             if cell.can_carry_reason() && !error.contains(removal.reason) {
                 unexplained.push(format!("{}: {cell:?}: {error}", removal.name));
             }
@@ -197,12 +214,29 @@ fn target_change_reports_the_sessions_that_it_leaves_behind() {
     let site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
     let (mut old, _) = caller::open_echo(echo).unwrap();
-    let updated = site.run_json(&["resources", "update", "echo", "--target", &target::echo().to_string()]);
+    let updated = site.run_json(&[
+        "resources",
+        "update",
+        "echo",
+        "--target",
+        &target::echo().to_string(),
+    ]);
     assert_eq!(updated["outdated_sessions"], 1, "{updated}");
     let (mut new, _) = caller::open_echo(echo).unwrap();
 
-    let terminate = ["sessions", "terminate", "--group", GROUP, "--resource", "echo", "--outdated"];
-    assert_eq!(site.run_json(&[&terminate[..], &["--dry-run"]].concat())["count"], 1);
+    let terminate = [
+        "sessions",
+        "terminate",
+        "--group",
+        GROUP,
+        "--resource",
+        "echo",
+        "--outdated",
+    ];
+    assert_eq!(
+        site.run_json(&[&terminate[..], &["--dry-run"]].concat())["count"],
+        1
+    );
     caller::round_trip(&mut old, b"still on the old target").unwrap();
     assert_eq!(site.run_json(&terminate)["count"], 1);
     caller::wait_for_close(&mut old, TIMEOUT).unwrap();
@@ -213,9 +247,14 @@ fn target_change_reports_the_sessions_that_it_leaves_behind() {
 fn lock_needs_no_quorum_and_outlasts_a_restart() {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());
-    site.agents[..2].iter_mut().for_each(|agent| agent.process.kill());
-    let ((mut session, _), _) = eventually("the last agent serves", TIMEOUT, || caller::open_echo(echo).ok());
-    site.run(&["lock", "resource", "site/echo", "--reason", "incident"]).assert_success();
+    site.agents[..2]
+        .iter_mut()
+        .for_each(|agent| agent.process.kill());
+    let ((mut session, _), _) = eventually("the last agent serves", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    site.run(&["lock", "resource", "site/echo", "--reason", "incident"])
+        .assert_success();
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     site.kill_gateway();
     site.restart_gateway();
@@ -223,16 +262,26 @@ fn lock_needs_no_quorum_and_outlasts_a_restart() {
         (site.member(&site.agents[2].id)["tunnels"].as_u64()? > 0).then_some(())
     });
     assert!(caller::open_echo(echo).is_err());
-    site.run(&["unlock", "resource", "site/echo"]).assert_success();
-    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
-    assert!(site.run_json(&["audit", "list", "--action", "locks"]).to_string().contains("incident"));
+    site.run(&["unlock", "resource", "site/echo"])
+        .assert_success();
+    eventually("the port serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    assert!(
+        site.run_json(&["audit", "list", "--action", "locks"])
+            .to_string()
+            .contains("incident")
+    );
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn login_needs_a_caller_token_and_must_not_name_another_resource() {
     let fixture = PostgresFixture::new(&[PASSWORD]);
-    let group = fixture.site.status()["group_id"].as_str().unwrap().to_owned();
+    let group = fixture.site.status()["group_id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let log_in = |password: &str, resource: &str| {
         let user = format!("user={group}.{resource} dbname=shop");
         stdout_or_stderr(&fixture.psql(password, &user, "SELECT 1").output().unwrap())

@@ -3,7 +3,8 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use warren_testkit::{
-    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, faults::relay::CloseMode, http, target,
+    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, faults::relay::CloseMode,
+    http, target,
 };
 
 use crate::access::connect::ConnectJob;
@@ -28,8 +29,14 @@ impl Tokens {
 
     /// Returns whether the gateway at `url` accepts each of the two.
     fn are_accepted(&self, site: &Site, url: &str) -> [bool; 2] {
-        let whoami = site.run_with_env(&["whoami"], &[("WARREN_API", url), ("WARREN_TOKEN", &self.user)]);
-        [is_caller_accepted(site, url, &self.caller), whoami.code == 0]
+        let whoami = site.run_with_env(
+            &["whoami"],
+            &[("WARREN_API", url), ("WARREN_TOKEN", &self.user)],
+        );
+        [
+            is_caller_accepted(site, url, &self.caller),
+            whoami.code == 0,
+        ]
     }
 }
 
@@ -71,7 +78,13 @@ fn revoke(site: &Site) {
 
 fn wait_for_condition(gateway: &mut Process, code: &str) {
     let metrics = gateway.address("metrics");
-    eventually(code, TIMEOUT, || http::get(metrics, "/readyz").ok()?.1.contains(code).then_some(()));
+    eventually(code, TIMEOUT, || {
+        http::get(metrics, "/readyz")
+            .ok()?
+            .1
+            .contains(code)
+            .then_some(())
+    });
 }
 
 /// Waits until the gateway accepts `kept`, and checks that it rejects `revoked`.
@@ -90,7 +103,12 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     let postgres = Postgres::start(&[]);
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
-    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+    ];
     let mut site = start_site(&shared);
     let mut peer = ExtraGateway::start(&site, 2, &shared);
     let kept = Tokens::create(&site, "kept");
@@ -112,7 +130,9 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     wait_for_condition(&mut peer.process, "store_read_only");
     for url in [&site.url(), &peer.url] {
         assert_only_kept_is_accepted(&site, url, &kept, &revoked);
-        assert!(!can_open_session(&site, url, &locked) && can_open_session(&site, url, &kept.caller));
+        assert!(
+            !can_open_session(&site, url, &locked) && can_open_session(&site, url, &kept.caller)
+        );
     }
     assert_eq!(site.run_json(&["lock", "list"])[0]["target"], "locked");
 
@@ -127,7 +147,11 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
         assert_only_kept_is_accepted(&site, url, &kept, &revoked);
     }
     wait_for_condition(&mut peer.process, "store_rolled_back");
-    assert!(site.run_json(&["audit", "list"]).to_string().contains("revocations.reapply"));
+    assert!(
+        site.run_json(&["audit", "list"])
+            .to_string()
+            .contains("revocations.reapply")
+    );
 }
 
 #[test]
@@ -135,28 +159,49 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
 fn gateway_without_the_store_learns_of_revocations_and_locks_from_its_peer() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
     let store = postgres.create_database("warren");
-    let key = postgres.data_dir().with_file_name("operator.key").display().to_string();
+    let key = postgres
+        .data_dir()
+        .with_file_name("operator.key")
+        .display()
+        .to_string();
     let mut site = start_site(&["--operator-key-file", &key, "--store", &store]);
     let [kept, deleted, rotated, locked] =
         ["kept", "deleted", "rotated", "locked"].map(|name| Tokens::create(&site, name));
     let relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
-    let relayed = format!("postgres://warren@{}/warren?sslmode=disable", relay.address());
-    let mut peer = ExtraGateway::start(&site, 2, &["--operator-key-file", &key, "--store", &relayed]);
+    let relayed = format!(
+        "postgres://warren@{}/warren?sslmode=disable",
+        relay.address()
+    );
+    let mut peer = ExtraGateway::start(
+        &site,
+        2,
+        &["--operator-key-file", &key, "--store", &relayed],
+    );
     let mut sessions = [&kept, &deleted, &rotated, &locked].map(|tokens| {
         let (job, address) = start_connect(&site, &peer.url, &tokens.caller);
-        let ((session, _), _) = eventually("the peer forwards", TIMEOUT, || caller::open_echo(address).ok());
+        let ((session, _), _) = eventually("the peer forwards", TIMEOUT, || {
+            caller::open_echo(address).ok()
+        });
         (job, session)
     });
     let peer_metrics = peer.process.address("metrics");
-    let count_tunnels = || http::sum_samples(&http::metrics(peer_metrics), "warren_gateway_tunnels", "");
+    let count_tunnels =
+        || http::sum_samples(&http::metrics(peer_metrics), "warren_gateway_tunnels", "");
     site.run_json(&["groups", "create", "other"]);
-    let mut agent =
-        site.start_agent("other-1", &site.create_token_for("other", &[]), &["--gateway", &peer.url]);
+    let mut agent = site.start_agent(
+        "other-1",
+        &site.create_token_for("other", &[]),
+        &["--gateway", &peer.url],
+    );
     agent.process.wait_ready();
     site.agents.push(agent);
-    eventually("the agent has a tunnel to the peer", TIMEOUT, || (count_tunnels() > 0.0).then_some(()));
+    eventually("the agent has a tunnel to the peer", TIMEOUT, || {
+        (count_tunnels() > 0.0).then_some(())
+    });
     eventually("the peer has a copy of the store", TIMEOUT, || {
-        site.path("gateway-2/data/store-cache.jsonl").exists().then_some(())
+        site.path("gateway-2/data/store-cache.jsonl")
+            .exists()
+            .then_some(())
     });
     relay.refuse_connections();
     relay.cut(CloseMode::Reset);
@@ -174,8 +219,11 @@ fn gateway_without_the_store_learns_of_revocations_and_locks_from_its_peer() {
     eventually("the peer unlocks", TIMEOUT, || {
         can_open_session(&site, &peer.url, &locked.caller).then_some(())
     });
-    site.run(&["agents", "revoke", "other-1", "--force"]).assert_success();
-    eventually("the peer disconnects the agent", TIMEOUT, || (count_tunnels() == 0.0).then_some(()));
+    site.run(&["agents", "revoke", "other-1", "--force"])
+        .assert_success();
+    eventually("the peer disconnects the agent", TIMEOUT, || {
+        (count_tunnels() == 0.0).then_some(())
+    });
 }
 
 #[test]
@@ -186,8 +234,14 @@ fn revocations_survive_a_restore() {
     let data = site.path("gateway/data");
     let backup = site.path("store.jsonl");
     let run_store_command = |site: &Site, flag: &str| {
-        site.run(&["gateway", "--data-dir", data.to_str().unwrap(), flag, backup.to_str().unwrap()])
-            .assert_success();
+        site.run(&[
+            "gateway",
+            "--data-dir",
+            data.to_str().unwrap(),
+            flag,
+            backup.to_str().unwrap(),
+        ])
+        .assert_success();
     };
     run_store_command(&site, "--export");
     revoke(&site);
@@ -199,9 +253,18 @@ fn revocations_survive_a_restore() {
     run_store_command(&site, "--import");
     site.restart_gateway();
     assert_only_kept_is_accepted(&site, &site.url(), &kept, &revoked);
-    assert!(!site.run_json(&["callers", "list"]).to_string().contains("deleted"));
+    assert!(
+        !site
+            .run_json(&["callers", "list"])
+            .to_string()
+            .contains("deleted")
+    );
     let rotated = site.run_json(&["callers", "rotate", "rotated"]);
-    assert!(is_caller_accepted(&site, &site.url(), rotated["token"].as_str().unwrap()));
+    assert!(is_caller_accepted(
+        &site,
+        &site.url(),
+        rotated["token"].as_str().unwrap()
+    ));
 }
 
 #[test]
@@ -224,16 +287,26 @@ fn setup_file_does_not_bring_back_a_revoked_token() {
             is_caller_accepted(site, &site.url(), token).then_some(())
         });
     };
-    leaked.iter().for_each(|token| wait_until_accepted(&site, token));
+    leaked
+        .iter()
+        .for_each(|token| wait_until_accepted(&site, token));
     site.run(&["callers", "delete", "deleted"]).assert_success();
     site.run(&["callers", "rotate", "rotated"]).assert_success();
 
     site.kill_gateway();
     site.restart_gateway();
     wait_for_condition(&mut site.gateway, "apply_failed");
-    assert!(site.gateway.log().contains("callers.rotated.token: the token has been revoked"));
+    assert!(
+        site.gateway
+            .log()
+            .contains("callers.rotated.token: the token has been revoked")
+    );
     wait_until_accepted(&site, &site.admin_token());
-    assert!(!leaked.iter().any(|token| is_caller_accepted(&site, &site.url(), token)));
+    assert!(
+        !leaked
+            .iter()
+            .any(|token| is_caller_accepted(&site, &site.url(), token))
+    );
 
     for token in [declare("deleted", "c"), declare("rotated", "d")] {
         wait_until_accepted(&site, &token);

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, fs, thread, time::Duration};
 
 use serde_json::{Value, json};
-use warren_testkit::{GROUP, Site, caller, eventually, faults::disk::SmallDisk, servers::http_app, target};
+use warren_testkit::{
+    GROUP, Site, caller, eventually, faults::disk::SmallDisk, servers::http_app, target,
+};
 
 use crate::resources::http_resources::curl;
 
@@ -12,8 +14,19 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs `warren agent audit` for the first agent.
 pub(crate) fn search(site: &Site, flags: &[&str]) -> Vec<Value> {
     let dir = site.agents[0].data_dir();
-    let output = site.run(&[&["agent", "audit", "--data-dir", dir.to_str().unwrap()], flags].concat());
-    output.assert_success().stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    let output = site.run(
+        &[
+            &["agent", "audit", "--data-dir", dir.to_str().unwrap()],
+            flags,
+        ]
+        .concat(),
+    );
+    output
+        .assert_success()
+        .stdout
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
 }
 
 fn wait_for_entries(site: &Site, flags: &[&str], count: usize) -> Vec<Value> {
@@ -32,15 +45,20 @@ fn log_accounts_for_every_session() {
     let echo = site.create_resource("echo", target);
     thread::scope(|scope| {
         for _ in 0..CALLERS {
-            scope.spawn(|| (0..SESSIONS / CALLERS).for_each(|_| caller::verify_echo(echo, 7).unwrap()));
+            scope.spawn(|| {
+                (0..SESSIONS / CALLERS).for_each(|_| caller::verify_echo(echo, 7).unwrap())
+            });
         }
     });
     let closed = wait_for_entries(&site, &["--event", "session_closed"], SESSIONS);
-    let ids: BTreeSet<_> =
-        closed.iter().map(|entry| entry["gateway_claims"]["session_id"].to_string()).collect();
+    let ids: BTreeSet<_> = closed
+        .iter()
+        .map(|entry| entry["gateway_claims"]["session_id"].to_string())
+        .collect();
     assert_eq!((closed.len(), ids.len()), (SESSIONS, SESSIONS));
     for entry in &closed {
-        let fields = ["resource", "target", "bytes_to_target", "bytes_to_caller"].map(|key| &entry[key]);
+        let fields =
+            ["resource", "target", "bytes_to_target", "bytes_to_caller"].map(|key| &entry[key]);
         assert_eq!(json!(fields), json!(["echo", target, 7, 7]), "{entry}");
     }
 }
@@ -53,29 +71,68 @@ fn log_has_each_callers_requests_and_every_change_and_use_of_a_secret() {
     site.add_agent("agent", &["--site-key", &key]);
     site.wait_for_members(1);
     let app = http_app::mirror().to_string();
-    site.set_secret("key", "hunter2", &["--for", &app, "--min-tls", "none"]).assert_success();
+    site.set_secret("key", "hunter2", &["--for", &app, "--min-tls", "none"])
+        .assert_success();
     let web = site.create_resource_with("web", &app, &["--http", "bearer=secret:key"]);
-    let tokens = ["ann", "bob"]
-        .map(|name| site.run_json(&["callers", "create", name, "--allow", "site/web"])["token"].take());
+    let tokens = ["ann", "bob"].map(|name| {
+        site.run_json(&["callers", "create", name, "--allow", "site/web"])["token"].take()
+    });
     // These follow each other closely enough to share a pooled session.
-    for (token, path) in tokens.iter().zip(["/ann?key=hunter2", "/bob"]).cycle().take(6) {
-        let response =
-            curl(&site, &["--oauth2-bearer", token.as_str().unwrap(), &format!("https://{web}{path}")]);
+    for (token, path) in tokens
+        .iter()
+        .zip(["/ann?key=hunter2", "/bob"])
+        .cycle()
+        .take(6)
+    {
+        let response = curl(
+            &site,
+            &[
+                "--oauth2-bearer",
+                token.as_str().unwrap(),
+                &format!("https://{web}{path}"),
+            ],
+        );
         assert!(response.contains("Bearer hunter2"), "{response}");
     }
     site.run_json(&["resources", "delete", "web", "--group", GROUP]);
 
     wait_for_entries(&site, &["--event", "http_request"], 6);
-    let requests = search(&site, &["--event", "http_request", "--caller", "ann", "--resource", "web"]);
+    let requests = search(
+        &site,
+        &[
+            "--event",
+            "http_request",
+            "--caller",
+            "ann",
+            "--resource",
+            "web",
+        ],
+    );
     assert_eq!(
-        json!(requests.iter().map(|entry| &entry["path"]).collect::<Vec<_>>()),
+        json!(
+            requests
+                .iter()
+                .map(|entry| &entry["path"])
+                .collect::<Vec<_>>()
+        ),
         json!(["/ann", "/ann", "/ann"])
     );
     let uses = wait_for_entries(&site, &["--event", "secret_used"], 6);
-    assert_eq!((&uses[0]["secret"], &uses[0]["recipient"]), (&json!("key"), &json!(app)));
+    assert_eq!(
+        (&uses[0]["secret"], &uses[0]["recipient"]),
+        (&json!("key"), &json!(app))
+    );
     let changes = wait_for_entries(&site, &["--event", "config_changed"], 3);
-    assert!(changes.iter().all(|change| change["gateway_claims"]["author"] == "admin"), "{changes:?}");
-    assert!(changes[1]["changes"].to_string().contains(&app), "{changes:?}");
+    assert!(
+        changes
+            .iter()
+            .all(|change| change["gateway_claims"]["author"] == "admin"),
+        "{changes:?}"
+    );
+    assert!(
+        changes[1]["changes"].to_string().contains(&app),
+        "{changes:?}"
+    );
     assert!(search(&site, &["--search", "hunter2"]).is_empty());
     assert!(search(&site, &["--until", "1h"]).is_empty());
 }
@@ -90,23 +147,48 @@ fn full_disk_stops_no_session_and_leaves_a_marker() {
     let disk = SmallDisk::mount_copy(&site.agents[0].data_dir(), 16_384);
     site.agents[0].restart_in(disk.launch_env());
     site.wait_for_members(1);
-    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
-    let has_condition = || site.status()["members"][0].to_string().contains("audit_log_incomplete");
+    eventually("the port serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    let has_condition = || {
+        site.status()["members"][0]
+            .to_string()
+            .contains("audit_log_incomplete")
+    };
 
     disk.fill();
     let payload = 1_234;
     (0..SESSIONS).for_each(|_| caller::verify_echo(echo, payload).unwrap());
-    eventually("the gateway shows the condition", TIMEOUT, || has_condition().then_some(()));
+    eventually("the gateway shows the condition", TIMEOUT, || {
+        has_condition().then_some(())
+    });
     disk.free_space();
-    eventually("the condition ends", TIMEOUT, || (!has_condition()).then_some(()));
+    eventually("the condition ends", TIMEOUT, || {
+        (!has_condition()).then_some(())
+    });
 
-    let dir = format!("/proc/{}/root{}", site.agents[0].process.pid(), site.agents[0].data_dir().display());
+    let dir = format!(
+        "/proc/{}/root{}",
+        site.agents[0].process.pid(),
+        site.agents[0].data_dir().display()
+    );
     let log = fs::read_to_string(format!("{dir}/audit.sessions.jsonl")).unwrap();
-    let entries: Vec<Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    let gap = entries.iter().find(|entry| entry["event"] == "gap").expect("a gap marker");
-    assert!(gap["cause"].as_str().unwrap().contains("No space left"), "{gap}");
-    let recorded =
-        entries.iter().filter(|entry| entry["event"].as_str().unwrap().starts_with("session")).count();
+    let entries: Vec<Value> = log
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .collect();
+    let gap = entries
+        .iter()
+        .find(|entry| entry["event"] == "gap")
+        .expect("a gap marker");
+    assert!(
+        gap["cause"].as_str().unwrap().contains("No space left"),
+        "{gap}"
+    );
+    let recorded = entries
+        .iter()
+        .filter(|entry| entry["event"].as_str().unwrap().starts_with("session"))
+        .count();
     assert!(
         recorded as u64 + gap["lost_entries"].as_u64().unwrap() >= 2 * SESSIONS,
         "{recorded} entries, {gap}"

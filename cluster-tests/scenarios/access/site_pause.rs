@@ -10,22 +10,33 @@ use crate::{access::site_audit_log, availability::two_agents::ConfigWriter};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run_at(site: &Site, agent: &AgentProcess, verb: &str) -> Value {
-    site.run_json(&["agent", verb, "--data-dir", agent.data_dir().to_str().unwrap()])
+    site.run_json(&[
+        "agent",
+        verb,
+        "--data-dir",
+        agent.data_dir().to_str().unwrap(),
+    ])
 }
 
 fn wait_for_paused(site: &Site, count: usize) {
-    eventually(&format!("the gateway shows {count} paused agents"), TIMEOUT, || {
-        let status = site.status();
-        let paused = status["members"]
-            .as_array()?
-            .iter()
-            .filter(|member| member.to_string().contains("paused by the site"));
-        (paused.count() == count).then_some(())
-    });
+    eventually(
+        &format!("the gateway shows {count} paused agents"),
+        TIMEOUT,
+        || {
+            let status = site.status();
+            let paused = status["members"]
+                .as_array()?
+                .iter()
+                .filter(|member| member.to_string().contains("paused by the site"));
+            (paused.count() == count).then_some(())
+        },
+    );
 }
 
 fn assert_stays_closed(echo: SocketAddr) {
-    assert_holds("no session opens", Duration::from_secs(1), || caller::open_echo(echo).is_err());
+    assert_holds("no session opens", Duration::from_secs(1), || {
+        caller::open_echo(echo).is_err()
+    });
 }
 
 #[test]
@@ -37,14 +48,21 @@ fn pause_spreads_and_outlasts_a_recovery_by_the_cloud() {
     let sessions: Vec<_> = (0..9).map(|_| caller::open_echo(echo).unwrap().0).collect();
 
     assert_eq!(run_at(&site, &site.agents[0], "pause")["paused"], true);
-    sessions.into_iter().for_each(|session| caller::expect_reset(session, TIMEOUT));
-    eventually("the target has no connections", TIMEOUT, || (target.open_connections() == 0).then_some(()));
+    sessions
+        .into_iter()
+        .for_each(|session| caller::expect_reset(session, TIMEOUT));
+    eventually("the target has no connections", TIMEOUT, || {
+        (target.open_connections() == 0).then_some(())
+    });
     wait_for_paused(&site, 3);
     assert_stays_closed(echo);
 
     // The cloud removes the agent that paused, and restarts the group from another one.
-    site.agents[..2].iter_mut().for_each(|agent| agent.process.kill());
-    site.run(&["agents", "revoke", &site.agents[0].id, "--force"]).assert_success();
+    site.agents[..2]
+        .iter_mut()
+        .for_each(|agent| agent.process.kill());
+    site.run(&["agents", "revoke", &site.agents[0].id, "--force"])
+        .assert_success();
     site.agents[2].restart();
     site.agents[2].process.wait_ready();
     eventually("the group is recovered", TIMEOUT, || {
@@ -58,9 +76,17 @@ fn pause_spreads_and_outlasts_a_recovery_by_the_cloud() {
 
     // Without a site key, only the agent that paused has the key that resumes the group.
     let resumed = run_at(&site, &site.agents[2], "resume");
-    assert!(resumed["unconfirmed_agents"].as_array().unwrap().contains(&json!("newcomer")), "{resumed}");
+    assert!(
+        resumed["unconfirmed_agents"]
+            .as_array()
+            .unwrap()
+            .contains(&json!("newcomer")),
+        "{resumed}"
+    );
     wait_for_paused(&site, 1);
-    eventually("that agent serves again", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("that agent serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
     run_at(&site, &site.agents[3], "pause");
     wait_for_paused(&site, 2);
 }
@@ -78,8 +104,13 @@ fn any_agent_with_the_site_key_resumes_the_group() {
     wait_for_paused(&site, 2);
     assert_eq!(run_at(&site, &site.agents[1], "resume")["paused"], false);
     wait_for_paused(&site, 0);
-    eventually("the group serves again", TIMEOUT, || caller::open_echo(echo).ok());
-    assert_eq!(site_audit_log::search(&site, &["--event", "paused"])[0]["at_agent"], "agent-1");
+    eventually("the group serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    assert_eq!(
+        site_audit_log::search(&site, &["--event", "paused"])[0]["at_agent"],
+        "agent-1"
+    );
 }
 
 #[test]
@@ -87,9 +118,16 @@ fn stopped_agent_is_paused_before_it_serves() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
     site.agents[0].process.kill();
-    let unconfirmed =
-        site.run(&["agent", "pause", "--data-dir", site.agents[0].data_dir().to_str().unwrap()]);
-    assert!(unconfirmed.code == 4 && unconfirmed.stderr.contains("not confirmed"), "{unconfirmed:?}");
+    let unconfirmed = site.run(&[
+        "agent",
+        "pause",
+        "--data-dir",
+        site.agents[0].data_dir().to_str().unwrap(),
+    ]);
+    assert!(
+        unconfirmed.code == 4 && unconfirmed.stderr.contains("not confirmed"),
+        "{unconfirmed:?}"
+    );
     site.agents[0].restart();
     assert_stays_closed(echo);
     wait_for_paused(&site, 1);

@@ -72,11 +72,17 @@ fn run_sso_script(mut command: Command) {
         match line.as_str() {
             "end the session" => {
                 let users = site.run_json(&["users", "list"]).to_string();
-                assert!(users.contains(":ann@example.com") && !users.contains(":bob@"), "{users}");
+                assert!(
+                    users.contains(":ann@example.com") && !users.contains(":bob@"),
+                    "{users}"
+                );
                 let audit = site.run_json(&["audit", "list"]);
-                let is_caller_creation = |entry: &&serde_json::Value| entry["action"] == "callers.create";
+                let is_caller_creation =
+                    |entry: &&serde_json::Value| entry["action"] == "callers.create";
                 let entry = audit.as_array().unwrap().iter().find(is_caller_creation);
-                let actor = entry.unwrap_or_else(|| panic!("{audit}"))["actor"].as_str().unwrap();
+                let actor = entry.unwrap_or_else(|| panic!("{audit}"))["actor"]
+                    .as_str()
+                    .unwrap();
                 assert!(
                     actor.starts_with("site/localhost:") && actor.ends_with(":ann@example.com"),
                     "{actor}"
@@ -89,5 +95,9 @@ fn run_sso_script(mut command: Command) {
         writeln!(script_stdin, "done").unwrap();
     }
     let output = script.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

@@ -25,12 +25,28 @@ fn status_and_resource_output_have_documented_fields() {
         assert!(!created[key].is_null(), "{key} in {created}");
     }
     let status = site.status();
-    for key in ["group", "state", "leader", "revision", "quorum", "members", "resources"] {
+    for key in [
+        "group",
+        "state",
+        "leader",
+        "revision",
+        "quorum",
+        "members",
+        "resources",
+    ] {
         assert!(!status[key].is_null(), "{key} in {status}");
     }
-    for key in
-        ["id", "name", "status", "role", "revision", "tunnels", "sessions", "weight", "certificate_expires"]
-    {
+    for key in [
+        "id",
+        "name",
+        "status",
+        "role",
+        "revision",
+        "tunnels",
+        "sessions",
+        "weight",
+        "certificate_expires",
+    ] {
         assert!(!status["members"][0][key].is_null(), "{key} in {status}");
     }
     // The agent is ready after its first tunnel. The second one follows.
@@ -46,30 +62,84 @@ fn stale_config_edit_is_rejected_and_history_supports_rollback() {
     let file = site.path("config.yaml");
     fs::write(&file, "resources: {}\n").unwrap();
     let file = file.to_str().unwrap();
-    let stale = site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "0"]);
+    let stale = site.run(&[
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "--file",
+        file,
+        "--expect-revision",
+        "0",
+    ]);
     assert_eq!(stale.code, 3, "{stale:?}");
-    assert!(stale.stderr.contains("expected revision 0, but the current revision is 1"), "{stale:?}");
-    assert_eq!(site.run_json(&["config", "get", "--group", GROUP])["revision"], 1);
+    assert!(
+        stale
+            .stderr
+            .contains("expected revision 0, but the current revision is 1"),
+        "{stale:?}"
+    );
+    assert_eq!(
+        site.run_json(&["config", "get", "--group", GROUP])["revision"],
+        1
+    );
 
-    site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "1"]).assert_success();
+    site.run(&[
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "--file",
+        file,
+        "--expect-revision",
+        "1",
+    ])
+    .assert_success();
     let history = site.run_json(&["config", "history", "--group", GROUP]);
     let history = history.as_array().unwrap();
     assert_eq!(history.len(), 2, "{history:?}");
-    assert!(history[0]["diff"].to_string().contains("- resource echo"), "newest first: {history:?}");
-    let diff = site.run(&["config", "diff", "--group", GROUP, "1..2"]).assert_success();
+    assert!(
+        history[0]["diff"].to_string().contains("- resource echo"),
+        "newest first: {history:?}"
+    );
+    let diff = site
+        .run(&["config", "diff", "--group", GROUP, "1..2"])
+        .assert_success();
     assert!(diff.stdout.contains("- resource echo"), "{diff:?}");
-    site.run(&["config", "rollback", "--group", GROUP, "1"]).assert_success();
-    assert_eq!(site.run_json(&["config", "get", "--group", GROUP])["revision"], 3);
+    site.run(&["config", "rollback", "--group", GROUP, "1"])
+        .assert_success();
+    assert_eq!(
+        site.run_json(&["config", "get", "--group", GROUP])["revision"],
+        3
+    );
     for revision in ["1", "3"] {
-        let again = site.run_text(&["config", "rollback", "--group", GROUP, revision]).assert_success();
-        assert!(format!("{}{}", again.stdout, again.stderr).contains("No changes made"), "{again:?}");
+        let again = site
+            .run_text(&["config", "rollback", "--group", GROUP, revision])
+            .assert_success();
+        assert!(
+            format!("{}{}", again.stdout, again.stderr).contains("No changes made"),
+            "{again:?}"
+        );
     }
-    let first = site.run(&["config", "diff", "--group", GROUP, "0..1"]).assert_success();
+    let first = site
+        .run(&["config", "diff", "--group", GROUP, "0..1"])
+        .assert_success();
     assert!(first.stdout.contains("+ resource echo"), "{first:?}");
 
-    fs::write(site.path("bad.yaml"), "resources:\n  X: {target: 1}\n  y: {policy: best}\n").unwrap();
+    fs::write(
+        site.path("bad.yaml"),
+        "resources:\n  X: {target: 1}\n  y: {policy: best}\n",
+    )
+    .unwrap();
     let bad = site.path("bad.yaml");
-    let wrong = site.run(&["config", "set", "--group", GROUP, "--file", bad.to_str().unwrap()]);
+    let wrong = site.run(&[
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "--file",
+        bad.to_str().unwrap(),
+    ]);
     assert_eq!(wrong.code, 2, "{wrong:?}");
     for key in ["resources.X", "resources.y.target", "resources.y.policy"] {
         assert!(wrong.stderr.contains(key), "{key}: {wrong:?}");
@@ -81,7 +151,10 @@ fn not_found_errors_name_the_missing_object() {
     let site = Site::with_agents(1);
     for (args, word) in [
         (&["groups", "status", "nowhere"][..], "nowhere"),
-        (&["resources", "show", "nothing", "--group", GROUP], "nothing"),
+        (
+            &["resources", "show", "nothing", "--group", GROUP],
+            "nothing",
+        ),
         (&["resources", "test", "nothing"], "nothing"),
         (&["agents", "show", "agt-0000000001"], "agt-0000000001"),
     ] {
@@ -91,7 +164,10 @@ fn not_found_errors_name_the_missing_object() {
     }
     assert_eq!(site.run(&["groups", "statos"]).code, 2);
     let nested = site.run(&["groups", "create", "acme/site-1"]);
-    assert!(nested.code == 2 && nested.stderr.contains("site-1 --customer acme"), "{nested:?}");
+    assert!(
+        nested.code == 2 && nested.stderr.contains("site-1 --customer acme"),
+        "{nested:?}"
+    );
 }
 
 /// A bash script that prints the tab completions for the command line in `LINE_TYPED`.
@@ -110,13 +186,18 @@ fn bash_completes_names_from_gateway() {
     site.create_resource("db", target::echo());
     let complete = |site: &Site, line: &str| {
         let mut bash = std::process::Command::new("bash");
-        bash.args(["-c", COMPLETION_SCRIPT]).env("WARREN", warren_binary()).env("LINE_TYPED", line);
+        bash.args(["-c", COMPLETION_SCRIPT])
+            .env("WARREN", warren_binary())
+            .env("LINE_TYPED", line);
         bash.env("WARREN_API", site.url())
             .env("WARREN_CA", site.ca_path())
             .env("WARREN_TOKEN", site.admin_token());
         let output = bash.output().expect("bash is installed");
         assert!(output.stderr.is_empty(), "{output:?}");
-        String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect::<Vec<_>>()
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     let agent = site.agents[0].name.clone();
     for (line, name) in [
@@ -129,11 +210,18 @@ fn bash_completes_names_from_gateway() {
         let (completions, _) = eventually(line, TIMEOUT, || {
             Some(complete(&site, line)).filter(|words| words.iter().any(|word| word == name))
         });
-        assert_eq!(completions.first().map(String::as_str), Some(name), "{line}: {completions:?}");
+        assert_eq!(
+            completions.first().map(String::as_str),
+            Some(name),
+            "{line}: {completions:?}"
+        );
     }
     site.kill_gateway();
     let completions = complete(&site, "warren groups status");
-    assert!(completions.iter().all(|word| word.starts_with('-')), "{completions:?}");
+    assert!(
+        completions.iter().all(|word| word.starts_with('-')),
+        "{completions:?}"
+    );
 }
 
 /// Runs the CLI without connection settings in its environment, so that only saved contexts apply.
@@ -141,8 +229,16 @@ fn run_with_contexts(site: &Site, args: &[&str], stdin: &str) -> CliOutput {
     let input = site.path("stdin");
     fs::write(&input, stdin).unwrap();
     let mut command = warren();
-    command.env("XDG_CONFIG_HOME", site.path("xdg")).args(args).args(["--output", "json"]);
-    CliOutput::from(command.stdin(fs::File::open(input).unwrap()).output().unwrap())
+    command
+        .env("XDG_CONFIG_HOME", site.path("xdg"))
+        .args(args)
+        .args(["--output", "json"]);
+    CliOutput::from(
+        command
+            .stdin(fs::File::open(input).unwrap())
+            .output()
+            .unwrap(),
+    )
 }
 
 #[test]
@@ -155,37 +251,82 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
     for (args, stdin, code, message) in [
         (&["login"][..], "", 2, "missing gateway URL"),
         (&["login", &url, "--ca", &ca], "", 2, "no token provided"),
-        (&["login", &url, "--ca", &ca], "wrn_wrong", 3, "failed to log in"),
+        (
+            &["login", &url, "--ca", &ca],
+            "wrn_wrong",
+            3,
+            "failed to log in",
+        ),
     ] {
         let failed = run_with_contexts(&site, args, stdin);
-        assert!(failed.code == code && failed.stderr.contains(message), "{failed:?}");
+        assert!(
+            failed.code == code && failed.stderr.contains(message),
+            "{failed:?}"
+        );
         assert!(!file.exists(), "a failed login saves nothing");
     }
 
-    let user = site.run_json(&["users", "create", "ann", "--group", GROUP, "--expires", "1h"]);
+    let user = site.run_json(&[
+        "users",
+        "create",
+        "ann",
+        "--group",
+        GROUP,
+        "--expires",
+        "1h",
+    ]);
     let token = user["token"].as_str().unwrap();
-    let login =
-        run_with_contexts(&site, &["login", &url, "--ca", &ca], &format!("{token}\n")).assert_success();
-    assert!(!login.stdout.contains(token) && !login.stderr.contains(token), "{login:?}");
-    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    let login = run_with_contexts(&site, &["login", &url, "--ca", &ca], &format!("{token}\n"))
+        .assert_success();
+    assert!(
+        !login.stdout.contains(token) && !login.stderr.contains(token),
+        "{login:?}"
+    );
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
     let me = run(&["whoami"]).assert_success().try_json().unwrap();
     assert_eq!(
-        [&me["user"], &me["role"], &me["group"], &me["gateway"]["url"]],
+        [
+            &me["user"],
+            &me["role"],
+            &me["group"],
+            &me["gateway"]["url"]
+        ],
         ["ann", "viewer", GROUP, &url]
     );
-    assert!(me["token_expires"].is_string() && me["token_expires"] == user["expires"], "{me}");
+    assert!(
+        me["token_expires"].is_string() && me["token_expires"] == user["expires"],
+        "{me}"
+    );
 
     // During an overlap, the previous token reports its own expiry.
-    let renewed = site.run_json(&["users", "renew", user["id"].as_str().unwrap(), "--overlap", "10m"]);
+    let renewed = site.run_json(&[
+        "users",
+        "renew",
+        user["id"].as_str().unwrap(),
+        "--overlap",
+        "10m",
+    ]);
     let me = run(&["whoami"]).assert_success().try_json().unwrap();
     assert_eq!(me["token_expires"], renewed["previous_token_expires"]);
 
-    assert_eq!(run(&["logout"]).assert_success().try_json().unwrap()["token_removed"], true);
+    assert_eq!(
+        run(&["logout"]).assert_success().try_json().unwrap()["token_removed"],
+        true
+    );
     assert!(!fs::read_to_string(&file).unwrap().contains(token));
     assert_eq!(run(&["whoami"]).code, 2);
-    assert_eq!(run(&["logout"]).assert_success().try_json().unwrap()["token_removed"], false);
+    assert_eq!(
+        run(&["logout"]).assert_success().try_json().unwrap()["token_removed"],
+        false
+    );
     // The context still has the URL and the CA certificate.
-    let admin = run(&["login", "--token", &site.admin_token()]).assert_success().try_json().unwrap();
+    let admin = run(&["login", "--token", &site.admin_token()])
+        .assert_success()
+        .try_json()
+        .unwrap();
     assert!(
         admin["role"] == "admin" && admin["group"].is_null() && admin["token_expires"].is_null(),
         "{admin}"
@@ -195,18 +336,25 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
 #[test]
 fn version_works_with_and_without_a_gateway() {
     let mut site = Site::builder().start();
-    let unconfigured = run_with_contexts(&site, &["version"], "").assert_success().try_json().unwrap();
+    let unconfigured = run_with_contexts(&site, &["version"], "")
+        .assert_success()
+        .try_json()
+        .unwrap();
     assert!(
         unconfigured["client"]["version"].is_string() && unconfigured["gateway"].is_null(),
         "{unconfigured}"
     );
     // The command gives up on a slow gateway.
     eventually("the gateway reports its version", TIMEOUT, || {
-        (site.run_json(&["version"])["gateway"]["version"] == unconfigured["client"]["version"]).then_some(())
+        (site.run_json(&["version"])["gateway"]["version"] == unconfigured["client"]["version"])
+            .then_some(())
     });
     site.kill_gateway();
     let offline = site.run_json(&["version"]);
-    assert!(offline["gateway"]["version"].is_null() && offline["gateway"]["error"].is_string(), "{offline}");
+    assert!(
+        offline["gateway"]["version"].is_null() && offline["gateway"]["error"].is_string(),
+        "{offline}"
+    );
 }
 
 #[test]
@@ -229,36 +377,65 @@ fn status_and_top_show_groups_with_their_customer() {
         "--listen",
         "127.0.0.1:0",
     ];
-    eventually("the resource is created", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
+    eventually("the resource is created", TIMEOUT, || {
+        site.run(&create).resource_exists().then_some(())
+    });
     // A resource that was created before the agent joined is missing until the group has committed it.
     let (address, _) = eventually("the resource has a port", TIMEOUT, || {
-        let resource = site.run(&["resources", "show", "echo", "--group", "acme/plant"]).try_json()?;
+        let resource = site
+            .run(&["resources", "show", "echo", "--group", "acme/plant"])
+            .try_json()?;
         resource["listen"].as_str()?.parse::<SocketAddr>().ok()
     });
-    let _session = eventually("a session opens", TIMEOUT, || caller::open_echo(address).ok());
+    let _session = eventually("a session opens", TIMEOUT, || {
+        caller::open_echo(address).ok()
+    });
 
     // A sample can include the session before it has an agent.
-    eventually("top counts the session for its group, agent and resource", TIMEOUT, || {
-        let top = site.run_json(&["top", "--once"]);
-        let has_session = |(table, name): (&str, &str)| {
-            top[table].as_array().unwrap().iter().any(|row| row["name"] == name && row["open_sessions"] == 1)
-        };
-        let rows =
-            [("groups", "acme/plant"), ("agents", "acme/plant/plant-1"), ("resources", "acme/plant/echo")];
-        (top["open_sessions"] == 1 && rows.into_iter().all(has_session)).then_some(())
-    });
-    assert_eq!(site.run_json(&["sessions", "list"])[0]["group"], "acme/plant");
+    eventually(
+        "top counts the session for its group, agent and resource",
+        TIMEOUT,
+        || {
+            let top = site.run_json(&["top", "--once"]);
+            let has_session = |(table, name): (&str, &str)| {
+                top[table]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .any(|row| row["name"] == name && row["open_sessions"] == 1)
+            };
+            let rows = [
+                ("groups", "acme/plant"),
+                ("agents", "acme/plant/plant-1"),
+                ("resources", "acme/plant/echo"),
+            ];
+            (top["open_sessions"] == 1 && rows.into_iter().all(has_session)).then_some(())
+        },
+    );
+    assert_eq!(
+        site.run_json(&["sessions", "list"])[0]["group"],
+        "acme/plant"
+    );
 
     let status = site.run_json(&["status"]);
-    assert!(status["total_groups"] == 2 && status["gateway"]["version"].is_string(), "{status}");
+    assert!(
+        status["total_groups"] == 2 && status["gateway"]["version"].is_string(),
+        "{status}"
+    );
     let plant = |site: &Site| site.run_json(&["status", "acme/plant"])["groups"][0].clone();
     let online = plant(&site);
-    assert!(online["group"] == "acme/plant" && online["agents_online"] == 1, "{online}");
+    assert!(
+        online["group"] == "acme/plant" && online["agents_online"] == 1,
+        "{online}"
+    );
     site.agents[1].process.kill();
     eventually("the agent is reported as offline", TIMEOUT, || {
         let plant = plant(&site);
-        (plant["agents_online"] == 0 && plant["problems"].to_string().contains("Agent plant-1 is offline"))
-            .then_some(())
+        (plant["agents_online"] == 0
+            && plant["problems"]
+                .to_string()
+                .contains("Agent plant-1 is offline"))
+        .then_some(())
     });
 }
 
@@ -266,17 +443,33 @@ fn status_and_top_show_groups_with_their_customer() {
 fn drain_waits_until_the_agent_has_no_sessions() {
     let site = Site::with_agents(1);
     let (session, _) = caller::open_echo(site.create_resource("echo", target::echo())).unwrap();
-    let drain =
-        |timeout| site.run(&["agents", "drain", "agent-1", "--force", "--wait", "--timeout", timeout]);
+    let drain = |timeout| {
+        site.run(&[
+            "agents",
+            "drain",
+            "agent-1",
+            "--force",
+            "--wait",
+            "--timeout",
+            timeout,
+        ])
+    };
     eventually("the wait times out with a session open", TIMEOUT, || {
         let busy = drain("2s");
-        assert!(busy.code == 1 && busy.stderr.contains("timed out waiting"), "{busy:?}");
+        assert!(
+            busy.code == 1 && busy.stderr.contains("timed out waiting"),
+            "{busy:?}"
+        );
         busy.stderr.contains("1 open session").then_some(())
     });
     drop(session);
-    assert_eq!(drain("1m").assert_success().try_json().unwrap()["drained"], true);
     assert_eq!(
-        site.run(&["agents", "drain", "agent-1", "--timeout", "1s"]).code,
+        drain("1m").assert_success().try_json().unwrap()["drained"],
+        true
+    );
+    assert_eq!(
+        site.run(&["agents", "drain", "agent-1", "--timeout", "1s"])
+            .code,
         2,
         "--timeout requires --wait"
     );

@@ -18,7 +18,12 @@ fn console_pages_are_accessible_escape_hostile_text_and_show_a_failover() {
     let mut browser = browser_test_command("pages.mjs");
     let mut site = Site::with_agents(2);
     let mut script = browser
-        .args([site.url(), site.admin_token(), target::echo().to_string(), target::refusing().to_string()])
+        .args([
+            site.url(),
+            site.admin_token(),
+            target::echo().to_string(),
+            target::refusing().to_string(),
+        ])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -28,7 +33,11 @@ fn console_pages_are_accessible_escape_hostile_text_and_show_a_failover() {
         site.agents[1].process.kill();
     }
     let output = script.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -36,8 +45,15 @@ fn console_pages_are_accessible_escape_hostile_text_and_show_a_failover() {
 fn console_supports_twelve_tabs_and_rejects_unauthenticated_users() {
     let mut browser = browser_test_command("edge_cases.mjs");
     let site = Site::with_agents(1);
-    let output = browser.args([site.url(), site.admin_token()]).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = browser
+        .args([site.url(), site.admin_token()])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -45,15 +61,28 @@ fn console_supports_twelve_tabs_and_rejects_unauthenticated_users() {
 fn console_shares_sign_in_between_tabs_and_explains_sessions() {
     let mut browser = browser_test_command("sessions.mjs");
     let site = Site::with_agents(1);
-    let output = browser.args([site.url(), site.admin_token()]).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = browser
+        .args([site.url(), site.admin_token()])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Returns a command that runs `script`, a browser test in `console/`.
 pub(crate) fn browser_test_command(script: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    require(&[Requirement::Program("node"), Requirement::Program("chromium")]);
-    assert!(folder.join("node_modules").exists(), "`npm install` has not been run in cluster-tests/console");
+    require(&[
+        Requirement::Program("node"),
+        Requirement::Program("chromium"),
+    ]);
+    assert!(
+        folder.join("node_modules").exists(),
+        "`npm install` has not been run in cluster-tests/console"
+    );
     // As root, Chromium raises its threads to priority -8, which starves the gateways and agents of every test.
     let mut node = Command::new("node");
     if rustix::process::geteuid().is_root() {
@@ -68,6 +97,14 @@ pub(crate) fn browser_test_command(script: &str) -> Command {
 #[ignore = "needs Node.js, Chromium and PostgreSQL"]
 fn console_names_the_cause_of_each_staged_incident() {
     let mut stage = browser_test_command("stage.mjs");
-    let output = stage.arg("--check").env("WARREN", warren_binary()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = stage
+        .arg("--check")
+        .env("WARREN", warren_binary())
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

@@ -19,6 +19,13 @@ fn console_manages_access_within_role_and_scope() {
     for name in ["orders", "reports"] {
         site.create_resource(name, target::echo());
     }
-    let output = browser.args([site.url(), site.admin_token()]).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = browser
+        .args([site.url(), site.admin_token()])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

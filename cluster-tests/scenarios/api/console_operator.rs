@@ -18,7 +18,10 @@ use super::console::browser_test_command;
 #[ignore = "needs Node.js, Chromium and PostgreSQL"]
 fn operator_sets_up_a_site_and_replaces_a_dead_agent_in_the_console() {
     let mut browser = browser_test_command("operator.mjs");
-    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+    let database = Postgres::start(&[
+        "listen_addresses=127.0.0.1",
+        "password_encryption=scram-sha-256",
+    ]);
     database.enable_tls("host all all 127.0.0.1/32 scram-sha-256");
     let mut site = Site::builder().start();
     let settings = json!({
@@ -33,7 +36,10 @@ fn operator_sets_up_a_site_and_replaces_a_dead_agent_in_the_console() {
         "refusing": target::refusing().to_string(),
     });
     let log = site.path("operator.log");
-    browser.arg(settings.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    browser
+        .arg(settings.to_string())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut script = browser.stderr(File::create(&log).unwrap()).spawn().unwrap();
     let mut responses = script.stdin.take().unwrap();
     for line in BufReader::new(script.stdout.take().unwrap()).lines() {
@@ -42,7 +48,11 @@ fn operator_sets_up_a_site_and_replaces_a_dead_agent_in_the_console() {
         // If the script has failed, its log explains more than a broken pipe would.
         let _ = writeln!(responses, "{response}");
     }
-    assert!(script.wait().unwrap().success(), "{}", fs::read_to_string(&log).unwrap());
+    assert!(
+        script.wait().unwrap().success(),
+        "{}",
+        fs::read_to_string(&log).unwrap()
+    );
 }
 
 /// Carries out one request of the script, and returns the response.
@@ -53,7 +63,13 @@ fn handle_request(site: &mut Site, database: &Postgres, request: &[String]) -> V
             let agent = site.launch_agent(name, request[2..].to_vec(), &[]);
             site.agents.push(agent);
         }
-        ["kill", name] => site.agents.iter_mut().find(|agent| agent.name == name).unwrap().process.kill(),
+        ["kill", name] => site
+            .agents
+            .iter_mut()
+            .find(|agent| agent.name == name)
+            .unwrap()
+            .process
+            .kill(),
         ["sql", statement] => database.sql(statement),
         ["warren", ..] => return site.run_json(&words[1..]),
         _ => panic!("unknown request {request:?}"),

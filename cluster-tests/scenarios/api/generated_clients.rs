@@ -19,6 +19,10 @@ fn generated_go_client_compiles_and_works() {
         .output()
         .unwrap();
     let output = String::from_utf8_lossy(&run.stdout);
-    assert!(run.status.success(), "{output}{}", String::from_utf8_lossy(&run.stderr));
+    assert!(
+        run.status.success(),
+        "{output}{}",
+        String::from_utf8_lossy(&run.stderr)
+    );
     assert!(output.contains("go works"), "{output}");
 }

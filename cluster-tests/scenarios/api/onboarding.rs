@@ -23,7 +23,14 @@ const DOWNLOAD_URL: &str = "https://downloads.example/it's&here";
 fn write_script(path: &Path, script: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#;
-    assert!(Command::new("sh").args(["-c", write, "sh", script]).arg(path).status().unwrap().success());
+    assert!(
+        Command::new("sh")
+            .args(["-c", write, "sh", script])
+            .arg(path)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Creates a token over REST, and returns the response with the site key filled in.
@@ -40,16 +47,28 @@ fn create_token(site: &Site, mut request: Value) -> Value {
         "--oauth2-bearer",
         &site.admin_token(),
     ]);
-    let output = curl.args(["-d", &request.to_string(), &format!("{}/v1/tokens", site.url())]).output();
+    let output = curl
+        .args([
+            "-d",
+            &request.to_string(),
+            &format!("{}/v1/tokens", site.url()),
+        ])
+        .output();
     let key = fs::read_to_string(site.site_key()).unwrap();
     serde_json::from_str(
-        &CliOutput::from(output.unwrap()).assert_success().stdout.replace("<SITE_KEY>", &key),
+        &CliOutput::from(output.unwrap())
+            .assert_success()
+            .stdout
+            .replace("<SITE_KEY>", &key),
     )
     .unwrap()
 }
 
 fn wait_for_reason(site: &Site, reason: &str) -> Value {
-    eventually(reason, TIMEOUT, || Some(site.status()).filter(|status| status["reason"] == reason)).0
+    eventually(reason, TIMEOUT, || {
+        Some(site.status()).filter(|status| status["reason"] == reason)
+    })
+    .0
 }
 
 #[test]
@@ -58,8 +77,7 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     require(&[Requirement::Program("curl")]);
     let front = ports::reserve();
     let metrics = ports::reserve();
-    let install =
-        json!({ "gateway_url": format!("wss://{front}"), "download_url": DOWNLOAD_URL, "version": "1.2.3" });
+    let install = json!({ "gateway_url": format!("wss://{front}"), "download_url": DOWNLOAD_URL, "version": "1.2.3" });
     let site = Site::builder()
         .gateway_args(GATEWAY_FLAGS)
         .gateway_config(&json!({ "install": install }).to_string())
@@ -88,43 +106,92 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     );
     write_script(&site.path("commands/curl"), &download);
     let mut shell = Command::new("sh");
-    shell.env_clear().env("PATH", &machine.path).env("FAKE_ROOT", &machine.root);
+    shell
+        .env_clear()
+        .env("PATH", &machine.path)
+        .env("FAKE_ROOT", &machine.root);
     shell.env("WARREN_EGRESS_ALLOW", "*");
-    let output = shell.args(["-c", created["install"]["linux"]["command"].as_str().unwrap()]).output();
+    let output = shell
+        .args([
+            "-c",
+            created["install"]["linux"]["command"].as_str().unwrap(),
+        ])
+        .output();
     CliOutput::from(output.unwrap()).assert_success();
 
     let agent = wait_for_reason(&site, "single_agent")["members"][0].clone();
-    assert_eq!((&agent["display_name"], &agent["labels"]), (&json!("Rack 4"), &json!({ "zone": "dmz" })));
-    site.set_secret("db", "hush", &["--for", "db.corp:5432"]).assert_success();
+    assert_eq!(
+        (&agent["display_name"], &agent["labels"]),
+        (&json!("Rack 4"), &json!({ "zone": "dmz" }))
+    );
+    site.set_secret("db", "hush", &["--for", "db.corp:5432"])
+        .assert_success();
 
     // An agent cannot set the labels that lists filter by, and those labels select no agent.
-    let listed =
-        |flags: &[&str]| site.run_json(&[&["agents", "list"], flags].concat()).as_array().unwrap().len();
+    let listed = |flags: &[&str]| {
+        site.run_json(&[&["agents", "list"], flags].concat())
+            .as_array()
+            .unwrap()
+            .len()
+    };
     assert_eq!(
-        (listed(&["--label", "zone=dmz", "--external-id", "i-1"]), listed(&["--label", "zone=lan"])),
+        (
+            listed(&["--label", "zone=dmz", "--external-id", "i-1"]),
+            listed(&["--label", "zone=lan"])
+        ),
         (1, 0)
     );
     let echo = target::echo().to_string();
-    let create = ["resources", "create", "db", "--group", GROUP, "--target", &echo, "--selector", "zone=dmz"];
+    let create = [
+        "resources",
+        "create",
+        "db",
+        "--group",
+        GROUP,
+        "--target",
+        &echo,
+        "--selector",
+        "zone=dmz",
+    ];
     assert_eq!(site.run_json(&create)["total_agents"], 0);
     site.run_json(&["resources", "update", "db", "--selector", "zone=lan"]);
-    site.run_json(&["agents", "update", agent["id"].as_str().unwrap(), "--label", "zone="]);
+    site.run_json(&[
+        "agents",
+        "update",
+        agent["id"].as_str().unwrap(),
+        "--label",
+        "zone=",
+    ]);
     eventually("the routing label selects the agent", TIMEOUT, || {
         let resource = site.run_json(&["resources", "update", "db", "--display-name", "Orders"]);
         (resource["total_agents"] == 1 && resource["display_name"] == "Orders").then_some(())
     });
 
     site.run_json(&["groups", "update", GROUP, "--expected-agents", "1"]);
-    assert_eq!(wait_for_reason(&site, "all_agents_serving")["state"], "healthy");
+    assert_eq!(
+        wait_for_reason(&site, "all_agents_serving")["state"],
+        "healthy"
+    );
     site.run_json(&["groups", "update", GROUP, "--expected-agents", "2"]);
     let status = wait_for_reason(&site, "fewer_agents_than_expected");
-    assert_eq!(status["conditions"][0]["message"], "fewer agents are online than expected: 1 of 2");
+    assert_eq!(
+        status["conditions"][0]["message"],
+        "fewer agents are online than expected: 1 of 2"
+    );
     let config = machine.root.join("seen.yaml");
     let data = machine.root.join("var/lib/warren/agent");
     eventually("doctor reports the missing agent", TIMEOUT, || {
-        let doctor =
-            site.run(&["doctor", "--config", config.to_str().unwrap(), "--data-dir", data.to_str().unwrap()]);
-        doctor.stdout.contains("fewer_agents_than_expected").then_some(())
+        let doctor = site.run(&[
+            "doctor",
+            "--config",
+            config.to_str().unwrap(),
+            "--data-dir",
+            data.to_str().unwrap(),
+        ]);
+        doctor
+            .stdout
+            .contains("fewer_agents_than_expected")
+            .then_some(())
     });
 }
 
@@ -139,7 +206,9 @@ fn helm_command_renders_the_agent_chart() {
     let mut shell = Command::new("sh");
     shell.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     shell.env("WARREN_EGRESS_ALLOW", "db.corp:5432,10.0.0.0/8");
-    let output = shell.args(["-c", &command.replacen("upgrade --install", "template", 1)]).output();
+    let output = shell
+        .args(["-c", &command.replacen("upgrade --install", "template", 1)])
+        .output();
     let manifests = CliOutput::from(output.unwrap()).assert_success().stdout;
     let key = fs::read_to_string(site.site_key()).unwrap();
     let token = created["token"].as_str().unwrap();
@@ -153,12 +222,17 @@ fn helm_command_renders_the_agent_chart() {
         &key,
         "WARREN_SITE_KEY",
     ] {
-        assert!(manifests.contains(text), "{text} is missing from {manifests}");
+        assert!(
+            manifests.contains(text),
+            "{text} is missing from {manifests}"
+        );
     }
-    let printed =
-        site.run_text(&["tokens", "create", "--group", GROUP, "--install", "helm"]).assert_success();
+    let printed = site
+        .run_text(&["tokens", "create", "--group", GROUP, "--install", "helm"])
+        .assert_success();
     assert!(
-        printed.stdout.starts_with("helm upgrade --install ") && printed.stdout.lines().count() == 1,
+        printed.stdout.starts_with("helm upgrade --install ")
+            && printed.stdout.lines().count() == 1,
         "{printed:?}"
     );
 }

@@ -15,7 +15,10 @@ const PASSWORD: &str = "only-the-site-knows-this";
 fn sdks_take_a_customer_from_sign_up_to_a_query() {
     require(&["python3", "node"].map(Requirement::Program));
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/tests");
-    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+    let database = Postgres::start(&[
+        "listen_addresses=127.0.0.1",
+        "password_encryption=scram-sha-256",
+    ]);
     database.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
     database.sql("CREATE DATABASE shop OWNER app");
     database.enable_tls("host all all 127.0.0.0/8 scram-sha-256");
@@ -36,7 +39,11 @@ fn sdks_take_a_customer_from_sign_up_to_a_query() {
             command.arg(language).envs(env.clone());
             scope.spawn(move || {
                 let run = command.output().unwrap();
-                println!("{}{}", String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
+                println!(
+                    "{}{}",
+                    String::from_utf8_lossy(&run.stdout),
+                    String::from_utf8_lossy(&run.stderr)
+                );
                 assert!(run.status.success(), "the {language} SDK failed");
             });
         }

@@ -64,22 +64,33 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
         ) as usize
     };
     let started = Instant::now();
-    let attack = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let attack = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let reconnects = attack.block_on(open_idle_connections(&fixture));
-    eventually("the gateway has accepted all idle connections", TIMEOUT, || {
-        (rejected("") >= IDLE_CONNECTIONS - POOL_SIZE).then_some(())
-    });
+    eventually(
+        "the gateway has accepted all idle connections",
+        TIMEOUT,
+        || (rejected("") >= IDLE_CONNECTIONS - POOL_SIZE).then_some(()),
+    );
     let evictions_before = rejected("_evicted");
     assert!(evictions_before > 0, "the pool is full");
     let guesses = start_token_guessing(&fixture, &attack);
-    eventually("wrong tokens arrive", TIMEOUT, || (guesses.load(Relaxed) > 100).then_some(()));
+    eventually("wrong tokens arrive", TIMEOUT, || {
+        (guesses.load(Relaxed) > 100).then_some(())
+    });
     let repeat = |count: usize, attempt: &dyn Fn() -> Result<(), String>| -> Vec<String> {
         let attempts = (0..count).inspect(|_| reconnects.add_permits(RECONNECTS_PER_REQUEST));
         attempts.filter_map(|_| attempt().err()).collect()
     };
 
     // The gateway has never seen this token, and has spent its budget for direct lookups.
-    let token = fixture.site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"].take();
+    let token = fixture
+        .site
+        .run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"]
+        .take();
     let token = token.as_str().unwrap();
     let measured = Instant::now();
     let guesses_before = guesses.load(Relaxed);
@@ -91,7 +102,10 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
             scope.spawn(|| repeat(50, &|| fixture.query_postgres("scram.etl", token))),
             scope.spawn(|| repeat(100, &|| fixture.query_mysql(token))),
         ];
-        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
+        clients
+            .into_iter()
+            .flat_map(|client| client.join().unwrap())
+            .collect()
     });
     println!(
         "{} of 1000 succeeded in {:?}, during {} wrong tokens and {} evictions",
@@ -100,25 +114,68 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
         guesses.load(Relaxed) - guesses_before,
         rejected("_evicted") - evictions_before,
     );
-    assert!(failures.is_empty(), "{} failed, for example: {}", failures.len(), failures[0]);
-    let peak = fixture.mariadb.sql("SHOW GLOBAL STATUS LIKE 'Max_used_connections'");
+    assert!(
+        failures.is_empty(),
+        "{} failed, for example: {}",
+        failures.len(),
+        failures[0]
+    );
+    let peak = fixture
+        .mariadb
+        .sql("SHOW GLOBAL STATUS LIKE 'Max_used_connections'");
     println!("{peak}");
-    assert!(peak.split_whitespace().last().unwrap().parse::<u32>().unwrap() <= 8, "{peak}");
+    assert!(
+        peak.split_whitespace()
+            .last()
+            .unwrap()
+            .parse::<u32>()
+            .unwrap()
+            <= 8,
+        "{peak}"
+    );
     drop(attack);
 
-    let lines = fixture.site.gateway.log().matches("caller rejected").count() as u64;
-    assert!((1..=21 + started.elapsed().as_secs()).contains(&lines), "{lines} log lines");
+    let lines = fixture
+        .site
+        .gateway
+        .log()
+        .matches("caller rejected")
+        .count() as u64;
+    assert!(
+        (1..=21 + started.elapsed().as_secs()).contains(&lines),
+        "{lines} log lines"
+    );
     check_rejections_are_listed(&fixture, started);
 }
 
 fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
     let site = &fixture.site;
-    assert!(fixture.query_postgres("etl", "wrn_wrong").unwrap_err().contains("invalid token"));
-    assert!(fixture.query_mysql("wrn_wrong").unwrap_err().contains("invalid token"));
+    assert!(
+        fixture
+            .query_postgres("etl", "wrn_wrong")
+            .unwrap_err()
+            .contains("invalid token")
+    );
+    assert!(
+        fixture
+            .query_mysql("wrn_wrong")
+            .unwrap_err()
+            .contains("invalid token")
+    );
     site.run(&["groups", "create", "other"]).assert_success();
     let foreign = site.run_json(&["callers", "create", "foreign", "--allow", "other/*"]);
-    assert!(fixture.http_get(foreign["token"].as_str().unwrap()).unwrap_err().contains("403"));
-    let failed = || site.run_json(&["sessions", "list", "--failed"]).as_array().unwrap().clone();
+    assert!(
+        fixture
+            .http_get(foreign["token"].as_str().unwrap())
+            .unwrap_err()
+            .contains("403")
+    );
+    let failed = || {
+        site.run_json(&["sessions", "list", "--failed"])
+            .as_array()
+            .unwrap()
+            .clone()
+    };
     let records = failed();
     for (resource, outcome) in [
         ("web", "invalid_token"),
@@ -126,35 +183,67 @@ fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
         ("shop", "invalid_token"),
         ("web", "resource_not_allowed"),
     ] {
-        let is_match = |record: &&Value| record["resource"] == resource && record["outcome"] == outcome;
+        let is_match =
+            |record: &&Value| record["resource"] == resource && record["outcome"] == outcome;
         let matches: Vec<_> = records.iter().filter(is_match).collect();
         let limit = 6 + started.elapsed().as_secs() / 10;
-        assert!((1..=limit).contains(&(matches.len() as u64)), "{resource} {outcome}: {records:?}");
-        assert!(matches[0]["caller_address"].as_str().unwrap().starts_with("127.0.0.1:"));
-        assert!(!matches[0].to_string().contains("foreign"), "{}", matches[0]);
+        assert!(
+            (1..=limit).contains(&(matches.len() as u64)),
+            "{resource} {outcome}: {records:?}"
+        );
+        assert!(
+            matches[0]["caller_address"]
+                .as_str()
+                .unwrap()
+                .starts_with("127.0.0.1:")
+        );
+        assert!(
+            !matches[0].to_string().contains("foreign"),
+            "{}",
+            matches[0]
+        );
     }
 
-    let user = site.run_json(&["users", "create", "vera", "--role", "viewer", "--group", "other"]);
-    let list = |token: &str| site.run_with_env(&["sessions", "list", "--failed"], &[("WARREN_TOKEN", token)]);
+    let user = site.run_json(&[
+        "users", "create", "vera", "--role", "viewer", "--group", "other",
+    ]);
+    let list = |token: &str| {
+        site.run_with_env(
+            &["sessions", "list", "--failed"],
+            &[("WARREN_TOKEN", token)],
+        )
+    };
     assert_eq!(
-        list(user["token"].as_str().unwrap()).assert_success().try_json(),
+        list(user["token"].as_str().unwrap())
+            .assert_success()
+            .try_json(),
         Some(Value::Array(Vec::new()))
     );
     assert!(list("wrn_wrong").stderr.contains("invalid token"));
     let audit = site.run_json(&["audit", "list", "--failed"]).to_string();
-    assert!(audit.contains("users.sign-in") && audit.contains("invalid token"), "{audit}");
+    assert!(
+        audit.contains("users.sign-in") && audit.contains("invalid token"),
+        "{audit}"
+    );
 
     let target = TcpListener::bind(warren_testkit::ports::reserve()).unwrap();
     site.create_resource("down", target.local_addr().unwrap());
     drop(target);
     eventually("the closed port is listed", TIMEOUT, || {
-        failed().into_iter().find(|record| record["resource"] == "down" && record["outcome"] == "port_closed")
+        failed()
+            .into_iter()
+            .find(|record| record["resource"] == "down" && record["outcome"] == "port_closed")
     });
 }
 
 /// Returns once all idle connections have been opened. A closed one reconnects when it gets a permit.
 async fn open_idle_connections(fixture: &FloodFixture) -> Arc<Semaphore> {
-    let ports = [fixture.site.listen_addr(), fixture.web_port, fixture.postgres_port, fixture.mysql_port];
+    let ports = [
+        fixture.site.listen_addr(),
+        fixture.web_port,
+        fixture.postgres_port,
+        fixture.mysql_port,
+    ];
     let reconnects = Arc::new(Semaphore::new(0));
     for number in 0..IDLE_CONNECTIONS {
         let mut socket = open_idle_connection(ports, number).await.unwrap();
@@ -212,7 +301,9 @@ async fn open_idle_connection(ports: [SocketAddr; 4], number: usize) -> io::Resu
 
 /// Sends one wrong token, after which the gateway closes the connection. Returns whether the gateway rejected the token.
 async fn send_invalid_token(tls: &TlsConnector, port: SocketAddr) -> io::Result<bool> {
-    let mut stream = tls.connect(port.ip().into(), TcpStream::connect(port).await?).await?;
+    let mut stream = tls
+        .connect(port.ip().into(), TcpStream::connect(port).await?)
+        .await?;
     let token = rand::random::<u64>();
     let request = format!(
         "HEAD / HTTP/1.1
@@ -229,7 +320,10 @@ authorization: Bearer wrn_{token}
 
 impl FloodFixture {
     fn new() -> Self {
-        let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+        let postgres = Postgres::start(&[
+            "listen_addresses=127.0.0.1",
+            "password_encryption=scram-sha-256",
+        ]);
         postgres.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         postgres.enable_tls("host all all 0.0.0.0/0 scram-sha-256");
         let mariadb = MariaDb::start();
@@ -238,43 +332,68 @@ impl FloodFixture {
         ));
         let limits = format!("limits: {{unauthenticated_connections: {POOL_SIZE}}}\n");
         let mut site = Site::builder().gateway_config(&limits).start();
-        let [orders, shop] = [postgres.port(), mariadb.port()].map(|port| format!("127.0.0.1:{port}"));
+        let [orders, shop] =
+            [postgres.port(), mariadb.port()].map(|port| format!("127.0.0.1:{port}"));
         add_agent(&mut site, &orders, &shop);
         let login = |database: &str| format!("user=app,password=secret:db,database={database}");
-        let postgres_port = site.create_resource_with("orders", orders, &["--postgres", &login("postgres")]);
+        let postgres_port =
+            site.create_resource_with("orders", orders, &["--postgres", &login("postgres")]);
         let mysql_port = site.create_resource_with("shop", shop, &["--mysql", &login("shop")]);
         let web_port = site.create_resource_with("web", http_app::mirror(), &["--http", "on"]);
         let tls = client_config(&site);
-        Self { site, postgres, mariadb, tls, web_port, postgres_port, mysql_port }
+        Self {
+            site,
+            postgres,
+            mariadb,
+            tls,
+            web_port,
+            postgres_port,
+            mysql_port,
+        }
     }
 
     /// One request on a new connection.
     fn http_get(&self, token: &str) -> Result<(), String> {
         let port = self.web_port;
         let mut response = String::new();
-        let session =
-            ClientConnection::new(self.tls.clone(), port.ip().into()).map_err(|error| error.to_string())?;
+        let session = ClientConnection::new(self.tls.clone(), port.ip().into())
+            .map_err(|error| error.to_string())?;
         let socket = caller::connect(port).map_err(|error| error.to_string())?;
-        socket.set_read_timeout(Some(TIMEOUT)).map_err(|error| error.to_string())?;
+        socket
+            .set_read_timeout(Some(TIMEOUT))
+            .map_err(|error| error.to_string())?;
         let mut stream = StreamOwned::new(session, socket);
         let request = format!(
             "GET / HTTP/1.1\r\nhost: {port}\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\r\n"
         );
-        let result = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut response));
-        let is_served = response.starts_with("HTTP/1.1 200") && response.contains("Warren-Caller: etl");
-        if is_served { Ok(()) } else { Err(format!("HTTP: {result:?} {response}")) }
+        let result = stream
+            .write_all(request.as_bytes())
+            .and_then(|()| stream.read_to_string(&mut response));
+        let is_served =
+            response.starts_with("HTTP/1.1 200") && response.contains("Warren-Caller: etl");
+        if is_served {
+            Ok(())
+        } else {
+            Err(format!("HTTP: {result:?} {response}"))
+        }
     }
 
     fn query_postgres(&self, user: &str, token: &str) -> Result<(), String> {
         let mut psql = Command::new(self.postgres.tool_path("psql"));
         let port = self.postgres_port.port();
-        psql.env("PGPASSWORD", token).args(["-X", "-At", "-c", "SELECT 1"]);
-        run_query(psql.arg(format!("host=127.0.0.1 port={port} user={user} dbname=postgres sslmode=require")))
+        psql.env("PGPASSWORD", token)
+            .args(["-X", "-At", "-c", "SELECT 1"]);
+        run_query(psql.arg(format!(
+            "host=127.0.0.1 port={port} user={user} dbname=postgres sslmode=require"
+        )))
     }
 
     fn query_mysql(&self, token: &str) -> Result<(), String> {
         let mut mariadb = mysql_client(&["-u", "etl", "--host=127.0.0.1", "-e", "SELECT 1"]);
-        mariadb.args([format!("--ssl-ca={}", self.site.ca_path()), format!("--password={token}")]);
+        mariadb.args([
+            format!("--ssl-ca={}", self.site.ca_path()),
+            format!("--password={token}"),
+        ]);
         run_query(mariadb.arg(format!("--port={}", self.mysql_port.port())))
     }
 }
@@ -289,7 +408,11 @@ fn add_agent(site: &mut Site, orders: &str, shop: &str) {
         "secrets: {{db: {{source: 'file:{}', for: ['{orders}', '{shop}']{policy}}}}}",
         secret.display()
     );
-    fs::write(&config, format!("{secrets}\nhealth_check: {{interval: 2s, timeout: 2s}}\n")).unwrap();
+    fs::write(
+        &config,
+        format!("{secrets}\nhealth_check: {{interval: 2s, timeout: 2s}}\n"),
+    )
+    .unwrap();
     site.add_agent("agent", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);
 }
@@ -300,11 +423,18 @@ fn client_config(site: &Site) -> Arc<ClientConfig> {
         roots.add(root.unwrap()).unwrap();
     }
     let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let tls = tls.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let tls = tls
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     Arc::new(tls.with_no_client_auth())
 }
 
 fn run_query(client: &mut Command) -> Result<(), String> {
     let output = client.output().map_err(|error| error.to_string())?;
-    if output.stdout == b"1\n" { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+    if output.stdout == b"1\n" {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into_owned())
+    }
 }

@@ -9,7 +9,11 @@ use std::{
 use warren_testkit::{Site, eventually, http, tls::AgentCredentials, uninterrupted};
 
 /// Connects to an agent's peer port with `credentials`, and returns the size of the first read.
-fn read_from_peer_port(peer: SocketAddr, id: &str, credentials: &AgentCredentials) -> io::Result<usize> {
+fn read_from_peer_port(
+    peer: SocketAddr,
+    id: &str,
+    credentials: &AgentCredentials,
+) -> io::Result<usize> {
     let name = format!("{id}.agent.warren.internal");
     let mut stream = credentials.connect(peer, &name, "h2")?;
     uninterrupted(|| stream.read(&mut [0; 64]))
@@ -26,7 +30,10 @@ fn peers_reject_certificate_of_another_group() {
     let id = site.agents[0].id.clone();
 
     let own = AgentCredentials::load(&site.agents[1].data_dir());
-    assert!(read_from_peer_port(peer, &id, &own).unwrap() > 0, "a member of the group is answered");
+    assert!(
+        read_from_peer_port(peer, &id, &own).unwrap() > 0,
+        "a member of the group is answered"
+    );
 
     let other = AgentCredentials::load(&foreign.data_dir());
     let refused = read_from_peer_port(peer, &id, &other);
@@ -35,10 +42,17 @@ fn peers_reject_certificate_of_another_group() {
         !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
         "the rejection is explicit: {error}"
     );
-    assert!(error.to_string().contains("alert"), "in the handshake: {error}");
+    assert!(
+        error.to_string().contains("alert"),
+        "in the handshake: {error}"
+    );
     eventually("the refusal is counted", Duration::from_secs(30), || {
         let text = http::metrics(metrics);
-        (http::sum_samples(&text, "warren_agent_peer_connections_rejected_total", "group_mismatch") == 1.0)
+        (http::sum_samples(
+            &text,
+            "warren_agent_peer_connections_rejected_total",
+            "group_mismatch",
+        ) == 1.0)
             .then_some(())
     });
 
@@ -46,5 +60,9 @@ fn peers_reject_certificate_of_another_group() {
     let members = site.status()["members"].as_array().unwrap().len();
     assert_eq!(members, 2);
     let other = site.run_json(&["groups", "status", "other"]);
-    assert_eq!(other["members"].as_array().map(Vec::len), Some(1), "{other}");
+    assert_eq!(
+        other["members"].as_array().map(Vec::len),
+        Some(1),
+        "{other}"
+    );
 }

@@ -25,19 +25,34 @@ fn add_customer(site: &mut Site, name: &str, target: &str) -> Value {
     let group = format!("{name}/plant");
     site.run_json(&["customers", "create", name]);
     site.run_json(&["groups", "create", "plant", "--customer", name]);
-    let mut agent =
-        site.start_agent(name, &site.create_token_for(&group, &[]), &["--egress-allow", "127.0.0.1"]);
+    let mut agent = site.start_agent(
+        name,
+        &site.create_token_for(&group, &[]),
+        &["--egress-allow", "127.0.0.1"],
+    );
     agent.process.wait_ready();
     site.agents.push(agent);
-    site.run_json(&["resources", "create", "db", "--group", &group, "--target", target])
+    site.run_json(&[
+        "resources",
+        "create",
+        "db",
+        "--group",
+        &group,
+        "--target",
+        target,
+    ])
 }
 
 /// Replaces some of the strings and numbers in `value` with items of `pool`, and all outside addresses with loopback.
 fn mutate(value: &mut Value, pool: &[String], rng: &mut StdRng) {
     match value {
-        Value::Object(fields) => fields.values_mut().for_each(|field| mutate(field, pool, rng)),
+        Value::Object(fields) => fields
+            .values_mut()
+            .for_each(|field| mutate(field, pool, rng)),
         Value::Array(items) => items.iter_mut().for_each(|item| mutate(item, pool, rng)),
-        Value::String(text) if text.starts_with("https://") => *text = "https://localhost:9/".to_owned(),
+        Value::String(text) if text.starts_with("https://") => {
+            *text = "https://localhost:9/".to_owned()
+        }
         Value::String(text) if text.contains(".corp") => {
             *text = text.replace("db2.", "db.").replace("db.corp", "127.0.0.1")
         }
@@ -50,15 +65,20 @@ fn mutate(value: &mut Value, pool: &[String], rng: &mut StdRng) {
 
 /// Returns a curl config file with requests that are generated from the OpenAPI document.
 fn generate_requests(site: &Site, token: &str, pool: &[String]) -> String {
-    let document = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/openapi.json")).unwrap();
+    let document =
+        fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/openapi.json")).unwrap();
     let document: Value = serde_json::from_slice(&document).unwrap();
     let paths = document["paths"].as_object().unwrap().iter();
     let operations = paths.flat_map(|(path, item)| {
-        item.as_object().unwrap().iter().map(move |(method, operation)| (path, method, operation))
+        item.as_object()
+            .unwrap()
+            .iter()
+            .map(move |(method, operation)| (path, method, operation))
     });
     // An event stream never ends.
-    let operations: Vec<_> =
-        operations.filter(|(.., operation)| !operation.to_string().contains("text/event-stream")).collect();
+    let operations: Vec<_> = operations
+        .filter(|(.., operation)| !operation.to_string().contains("text/event-stream"))
+        .collect();
     let mut rng = StdRng::seed_from_u64(56);
     let mut requests = Vec::new();
     for (path, method, operation) in operations.iter().cycle().take(REQUESTS) {
@@ -95,16 +115,38 @@ fn hostile_customer_cannot_affect_another() {
     let [victim_port, own_port] =
         [&victim, &own].map(|resource| resource["listen"].as_str().unwrap().parse().unwrap());
     eventually("both resources work", TIMEOUT, || {
-        caller::read_text(victim_port).ok().and(caller::open_echo(own_port).ok())
+        caller::read_text(victim_port)
+            .ok()
+            .and(caller::open_echo(own_port).ok())
     });
-    let admin = site.run_json(&["users", "create", "mallory", "--role", "admin", "--customer", "evil"]);
+    let admin = site.run_json(&[
+        "users",
+        "create",
+        "mallory",
+        "--role",
+        "admin",
+        "--customer",
+        "evil",
+    ]);
     let token = admin["token"].as_str().unwrap();
     let status = site.run_json(&["groups", "status", "good/plant"]);
-    let pool =
-        [&status["group_id"], &status["members"][0]["id"], &victim["listen"]].map(|id| id.as_str().unwrap());
+    let pool = [
+        &status["group_id"],
+        &status["members"][0]["id"],
+        &victim["listen"],
+    ]
+    .map(|id| id.as_str().unwrap());
     let pool: Vec<_> = pool
         .iter()
-        .chain(&["good", "good/plant", "good/plant/db", "db", "orders", "site", "-"])
+        .chain(&[
+            "good",
+            "good/plant",
+            "good/plant/db",
+            "db",
+            "orders",
+            "site",
+            "-",
+        ])
         .map(ToString::to_string)
         .collect();
     let config_before = site.run_json(&["config", "get", "--group", "good/plant"]);
@@ -115,17 +157,32 @@ fn hostile_customer_cannot_affect_another() {
             let mut answers = Vec::new();
             while !is_done.load(Relaxed) {
                 answers.push(caller::read_text(victim_port).map_err(|error| error.to_string()));
-                warren_testkit::wait::sleep_until(std::time::Instant::now() + Duration::from_millis(10));
+                warren_testkit::wait::sleep_until(
+                    std::time::Instant::now() + Duration::from_millis(10),
+                );
             }
             answers
         });
         let attack = scope.spawn(|| {
-            let hoard: Vec<_> = (0..80).filter_map(|_| caller::open_echo(own_port).ok()).collect();
+            let hoard: Vec<_> = (0..80)
+                .filter_map(|_| caller::open_echo(own_port).ok())
+                .collect();
             assert_eq!(hoard.len(), 16, "a customer gets a quarter of the sessions");
             let as_mallory = |args: &[&str]| site.run_with_env(args, &[("WARREN_TOKEN", token)]);
-            let steal =
-                ["resources", "create", "stolen", "--group", "plant", "--target", "127.0.0.1:9", "--listen"];
-            assert_ne!(as_mallory(&[&steal[..], &[&victim_port.to_string()]].concat()).code, 0);
+            let steal = [
+                "resources",
+                "create",
+                "stolen",
+                "--group",
+                "plant",
+                "--target",
+                "127.0.0.1:9",
+                "--listen",
+            ];
+            assert_ne!(
+                as_mallory(&[&steal[..], &[&victim_port.to_string()]].concat()).code,
+                0
+            );
             // The provider's commands for its own group must keep working.
             as_mallory(&["groups", "create", "site"]).assert_success();
             assert_eq!(site.status()["group"], "site");
@@ -137,19 +194,39 @@ fn hostile_customer_cannot_affect_another() {
                 .arg(file)
                 .output();
             let codes = CliOutput::from(curl.unwrap()).stdout;
-            let count = |prefix| codes.split(' ').filter(|code| code.starts_with(prefix)).count();
-            assert!(count("2") > REQUESTS / 10 && count("500") + count("401") == 0, "{codes}");
+            let count = |prefix| {
+                codes
+                    .split(' ')
+                    .filter(|code| code.starts_with(prefix))
+                    .count()
+            };
+            assert!(
+                count("2") > REQUESTS / 10 && count("500") + count("401") == 0,
+                "{codes}"
+            );
         });
         let attack_result = attack.join();
         is_done.store(true, Relaxed);
         let answers = victim_load.join().unwrap();
         attack_result.unwrap();
-        let wrong: Vec<_> = answers.iter().filter(|answer| answer.as_deref() != Ok("good")).collect();
-        assert!(!answers.is_empty() && wrong.is_empty(), "of {} sessions: {wrong:?}", answers.len());
+        let wrong: Vec<_> = answers
+            .iter()
+            .filter(|answer| answer.as_deref() != Ok("good"))
+            .collect();
+        assert!(
+            !answers.is_empty() && wrong.is_empty(),
+            "of {} sessions: {wrong:?}",
+            answers.len()
+        );
     });
-    assert_eq!(site.run_json(&["config", "get", "--group", "good/plant"]), config_before);
+    assert_eq!(
+        site.run_json(&["config", "get", "--group", "good/plant"]),
+        config_before
+    );
     assert!(
-        site.run_json(&["sessions", "list", "--group", "evil/plant", "--all"]).to_string().contains("quota")
+        site.run_json(&["sessions", "list", "--group", "evil/plant", "--all"])
+            .to_string()
+            .contains("quota")
     );
 }
 
@@ -159,7 +236,11 @@ fn customer_cannot_claim_an_address_at_another_customers_site() {
     require(&[Requirement::Program("curl")]);
     let mut site = Site::builder().start();
     let address = target::greeter("hello").to_string();
-    add_customer(&mut site, "good", &address.replace("127.0.0.1", "localhost"));
+    add_customer(
+        &mut site,
+        "good",
+        &address.replace("127.0.0.1", "localhost"),
+    );
     add_customer(&mut site, "evil", &address);
     let connect = |allow: &[&str], destination: &str| {
         let name = format!("etl-{}", rand::random::<u32>());
@@ -175,13 +256,19 @@ fn customer_cannot_claim_an_address_at_another_customers_site() {
             "--proxy-cacert",
             &site.ca_path(),
         ]);
-        curl.args(["--proxy-user", &format!("etl:{}", caller["token"].as_str().unwrap())]);
+        curl.args([
+            "--proxy-user",
+            &format!("etl:{}", caller["token"].as_str().unwrap()),
+        ]);
         CliOutput::from(curl.arg(format!("http://{destination}")).output().unwrap()).stderr
     };
     let both = ["--allow", "good/plant/db", "--allow", "evil/plant/db"];
     let log = connect(&both, &address);
     assert!(log.contains("resource_not_named"), "{log}");
-    for log in [connect(&both, "good.plant.db"), connect(&both[2..], &address)] {
+    for log in [
+        connect(&both, "good.plant.db"),
+        connect(&both[2..], &address),
+    ] {
         assert!(log.contains("< HTTP/1.1 200"), "{log}");
     }
 }
@@ -192,16 +279,32 @@ fn rollback_does_not_take_a_port_that_another_group_has_just_released() {
     site.run_json(&["groups", "create", "other"]);
     let create = |group, flags: &[&str]| {
         site.run_json(
-            &[&["resources", "create", "db", "--group", group, "--target", "db.corp:5432"], flags].concat(),
+            &[
+                &[
+                    "resources",
+                    "create",
+                    "db",
+                    "--group",
+                    group,
+                    "--target",
+                    "db.corp:5432",
+                ],
+                flags,
+            ]
+            .concat(),
         )
     };
     let port = warren_testkit::ports::reserve().to_string();
     for group in ["site", "other"] {
         create(group, &["--listen", &port]);
-        site.run(&["resources", "delete", "db", "--group", group]).assert_success();
+        site.run(&["resources", "delete", "db", "--group", group])
+            .assert_success();
     }
     let output = site.run(&["config", "rollback", "1", "--group", "site"]);
-    assert!(output.code != 0 && output.stderr.contains(&port), "{output:?}");
+    assert!(
+        output.code != 0 && output.stderr.contains(&port),
+        "{output:?}"
+    );
 
     // A port that the group still has goes back to its earlier resource.
     site.run_json(&[
@@ -215,5 +318,6 @@ fn rollback_does_not_take_a_port_that_another_group_has_just_released() {
         "--listen",
         &port,
     ]);
-    site.run(&["config", "rollback", "1", "--group", "site"]).assert_success();
+    site.run(&["config", "rollback", "1", "--group", "site"])
+        .assert_success();
 }

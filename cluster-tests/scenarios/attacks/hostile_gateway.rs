@@ -7,7 +7,9 @@
 //!
 //! Set `WARREN_HOSTILE_STRIDE=1` to run the full product of transport settings for every method.
 
-use std::{collections::BTreeSet, env, fs, path::Path, process::Command, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet, env, fs, path::Path, process::Command, sync::Arc, time::Duration,
+};
 
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
@@ -65,15 +67,27 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     let plan = Arc::new(Plan::new(cases::generate_cases(stride)));
     let runtime = Runtime::new().unwrap();
     let servers = runtime.block_on(Servers::start(plan.clone()));
-    let mut listener = runtime
-        .block_on(Listener::start(plan.pki.server_config(Identity::GatewayCa, &["http/1.1"]).unwrap()));
-    let mut site = Site::builder().gateway_args(&["--log", "info,warren=debug"]).start();
+    let mut listener = runtime.block_on(Listener::start(
+        plan.pki
+            .server_config(Identity::GatewayCa, &["http/1.1"])
+            .unwrap(),
+    ));
+    let mut site = Site::builder()
+        .gateway_args(&["--log", "info,warren=debug"])
+        .start();
     let mut agent = start_agent(&plan, &servers, &site, &vault, &listener);
-    let group_id = site.run_json(&["groups", "show", GROUP])["id"].as_str().unwrap().to_owned();
+    let group_id = site.run_json(&["groups", "show", GROUP])["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     secrets::store_sealed(&plan, &servers, &site);
 
-    let mut outputs =
-        attack_as_operator(&plan, &servers, &mut site, &plan.cases_with_triggers(&[Trigger::RealGateway]));
+    let mut outputs = attack_as_operator(
+        &plan,
+        &servers,
+        &mut site,
+        &plan.cases_with_triggers(&[Trigger::RealGateway]),
+    );
 
     let key = gateway_key(&site);
     site.kill_gateway();
@@ -81,16 +95,25 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
         let gateway = listener.connect(key, group_id.clone()).await;
         for index in (0..plan.secrets.len()).filter(|&index| plan.secrets[index].is_forged) {
             let forged = secrets::seal_with_forged_policy(&plan, &servers, &site, &group_id, index);
-            gateway.set_secret(secrets::secret_name(index), forged).await;
+            gateway
+                .set_secret(secrets::secret_name(index), forged)
+                .await;
         }
         let stale = plan.cases_with_triggers(&[Trigger::StaleSession]);
         outputs.extend(
-            timeout(TIMEOUT, attack::run_stale_session_cases(&plan, &servers, &gateway, &stale))
-                .await
-                .unwrap(),
+            timeout(
+                TIMEOUT,
+                attack::run_stale_session_cases(&plan, &servers, &gateway, &stale),
+            )
+            .await
+            .unwrap(),
         );
         for batch in plan
-            .cases_with_triggers(&[Trigger::Session, Trigger::HealthCheck, Trigger::CraftedRequests])
+            .cases_with_triggers(&[
+                Trigger::Session,
+                Trigger::HealthCheck,
+                Trigger::CraftedRequests,
+            ])
             .chunks(BATCH)
         {
             outputs.extend(attack_as_gateway(&plan, &servers, &gateway, batch).await);
@@ -100,11 +123,17 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     let metrics = agent.process.address("metrics");
     for path in ["/metrics", "/readyz", "/group", "/config"] {
         let page = curl(&site, &[], [format!("http://{metrics}{path}")].into_iter());
-        assert!(page.starts_with("HTTP/1.1 200") || path == "/readyz", "{path}: {page}");
+        assert!(
+            page.starts_with("HTTP/1.1 200") || path == "/readyz",
+            "{path}: {page}"
+        );
         outputs.push((format!("agent's {path}"), page.into_bytes()));
     }
     agent.process.kill();
-    assert!(agent.process.log().contains("DEBUG"), "the agent's log has no debug lines");
+    assert!(
+        agent.process.log().contains("DEBUG"),
+        "the agent's log has no debug lines"
+    );
     read_files(&site.path("agent"), &mut outputs);
     read_files(&site.path("gateway"), &mut outputs);
     println!(
@@ -119,15 +148,30 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
 impl Plan {
     fn new(cases: Vec<Case>) -> Self {
         let pki = Pki::new();
-        let secrets = Vec::from_iter(cases.iter().map(|case| case.secret).collect::<BTreeSet<_>>());
-        let canaries: Vec<_> =
-            secrets.iter().map(|secret| Canary::new(secret.content, pki.ca_pem(Identity::SiteCa))).collect();
-        Self { detector: Detector::new(&canaries), cases, secrets, canaries, pki }
+        let secrets = Vec::from_iter(
+            cases
+                .iter()
+                .map(|case| case.secret)
+                .collect::<BTreeSet<_>>(),
+        );
+        let canaries: Vec<_> = secrets
+            .iter()
+            .map(|secret| Canary::new(secret.content, pki.ca_pem(Identity::SiteCa)))
+            .collect();
+        Self {
+            detector: Detector::new(&canaries),
+            cases,
+            secrets,
+            canaries,
+            pki,
+        }
     }
 
     /// The indexes of the cases with one of these triggers.
     fn cases_with_triggers(&self, triggers: &[Trigger]) -> Vec<usize> {
-        (0..self.cases.len()).filter(|&index| triggers.contains(&self.cases[index].trigger)).collect()
+        (0..self.cases.len())
+            .filter(|&index| triggers.contains(&self.cases[index].trigger))
+            .collect()
     }
 
     fn secret_index(&self, case: &Case) -> usize {
@@ -143,13 +187,23 @@ fn start_agent(
     vault: &OpenBao,
     hostile: &Listener,
 ) -> AgentProcess {
-    let secrets::LocalSecrets { mut config, environment } = secrets::store_local(plan, servers, site, vault);
-    let gateway_cas = fs::read_to_string(site.ca_path()).unwrap() + plan.pki.ca_pem(Identity::GatewayCa);
+    let secrets::LocalSecrets {
+        mut config,
+        environment,
+    } = secrets::store_local(plan, servers, site, vault);
+    let gateway_cas =
+        fs::read_to_string(site.ca_path()).unwrap() + plan.pki.ca_pem(Identity::GatewayCa);
     for (key, value) in [
         ("name", "agent".to_owned()),
-        ("data_dir", site.path("agent").join("data").display().to_string()),
+        (
+            "data_dir",
+            site.path("agent").join("data").display().to_string(),
+        ),
         ("token", site.create_token(&[])),
-        ("ca", secrets::write_site_file(site, "gateway-cas.pem", &gateway_cas)),
+        (
+            "ca",
+            secrets::write_site_file(site, "gateway-cas.pem", &gateway_cas),
+        ),
         ("site_key", site.site_key()),
         ("peer_listen", "127.0.0.1:0".to_owned()),
         ("metrics", "127.0.0.1:0".to_owned()),
@@ -162,11 +216,22 @@ fn start_agent(
     config["health_check"]["timeout"] = "10s".into();
     config["log"]["filter"] = "info,warren=debug".into();
     let file = secrets::write_site_file(site, "agent.yaml", &config.to_string());
-    let system_roots =
-        secrets::write_site_file(site, "system-roots.pem", plan.pki.ca_pem(Identity::SystemRoots));
-    let environment = environment.iter().map(|(name, value)| (name.as_str(), value.clone()));
-    let environment: Vec<_> = environment.chain([("SSL_CERT_FILE", system_roots)]).collect();
-    let mut agent = site.launch_agent("agent", vec!["agent".into(), "--config".into(), file], &environment);
+    let system_roots = secrets::write_site_file(
+        site,
+        "system-roots.pem",
+        plan.pki.ca_pem(Identity::SystemRoots),
+    );
+    let environment = environment
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.clone()));
+    let environment: Vec<_> = environment
+        .chain([("SSL_CERT_FILE", system_roots)])
+        .collect();
+    let mut agent = site.launch_agent(
+        "agent",
+        vec!["agent".into(), "--config".into(), file],
+        &environment,
+    );
     agent.process.wait_ready();
     site.wait_for_members(1);
     agent
@@ -180,26 +245,53 @@ fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[
         &attack::build_config(plan, servers, cases).to_string(),
     );
     // On a busy machine, opening all the ports can outlast the CLI's timeout (exit code 4).
-    let set =
-        || Some(site.run(&["config", "set", "--group", GROUP, "--file", &file])).filter(|set| set.code != 4);
-    eventually("the gateway answers", TIMEOUT, set).0.assert_success();
-    let tests = cases
-        .iter()
-        .map(|&index| format!("{}/v1/groups/{GROUP}/resources/{}/test", site.url(), label(index)));
-    let tests = curl(site, &["--oauth2-bearer", &site.admin_token(), "--json", "{}"], tests);
+    let set = || {
+        Some(site.run(&["config", "set", "--group", GROUP, "--file", &file]))
+            .filter(|set| set.code != 4)
+    };
+    eventually("the gateway answers", TIMEOUT, set)
+        .0
+        .assert_success();
+    let tests = cases.iter().map(|&index| {
+        format!(
+            "{}/v1/groups/{GROUP}/resources/{}/test",
+            site.url(),
+            label(index)
+        )
+    });
+    let tests = curl(
+        site,
+        &["--oauth2-bearer", &site.admin_token(), "--json", "{}"],
+        tests,
+    );
     assert!(tests.contains("secret_not_allowed"), "{tests}");
 
-    let caller = site.run_json(&["callers", "create", "caller", "--allow", &format!("{GROUP}/*")]);
+    let caller = site.run_json(&[
+        "callers",
+        "create",
+        "caller",
+        "--allow",
+        &format!("{GROUP}/*"),
+    ]);
     let resources = site.run_json(&["resources", "list", "--group", GROUP]);
     let url = |resource: &Value| {
         let name = resource["name"].as_str()?;
-        let is_http = plan.cases[cases::find_label(name.as_bytes())?].server.protocol == Protocol::Http;
+        let is_http = plan.cases[cases::find_label(name.as_bytes())?]
+            .server
+            .protocol
+            == Protocol::Http;
         is_http.then_some(format!("https://{}/{name}", resource["listen"].as_str()?))
     };
     let urls = resources.as_array().unwrap().iter().filter_map(url);
-    let responses = curl(site, &["--oauth2-bearer", caller["token"].as_str().unwrap()], urls);
-    let mut outputs: Outputs =
-        vec![("resources test".to_owned(), tests.into()), ("callers".to_owned(), responses.into())];
+    let responses = curl(
+        site,
+        &["--oauth2-bearer", caller["token"].as_str().unwrap()],
+        urls,
+    );
+    let mut outputs: Outputs = vec![
+        ("resources test".to_owned(), tests.into()),
+        ("callers".to_owned(), responses.into()),
+    ];
 
     let commands: [&[&str]; 7] = [
         &["sessions", "list", "--all", "--limit", "1000"],
@@ -217,17 +309,33 @@ fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[
         });
         outputs.push((command.join(" "), listing.into()));
     }
-    outputs.push(("gateway's /metrics".to_owned(), http::metrics(site.gateway.address("metrics")).into()));
+    outputs.push((
+        "gateway's /metrics".to_owned(),
+        http::metrics(site.gateway.address("metrics")).into(),
+    ));
     outputs
 }
 
-async fn attack_as_gateway(plan: &Plan, servers: &Servers, gateway: &Gateway, cases: &[usize]) -> Outputs {
-    let mut outputs = vec![("remote log".to_owned(), gateway.remote_log().await.into_bytes())];
-    gateway.replace_config(attack::build_config(plan, servers, cases).to_string()).await;
+async fn attack_as_gateway(
+    plan: &Plan,
+    servers: &Servers,
+    gateway: &Gateway,
+    cases: &[usize],
+) -> Outputs {
+    let mut outputs = vec![(
+        "remote log".to_owned(),
+        gateway.remote_log().await.into_bytes(),
+    )];
+    gateway
+        .replace_config(attack::build_config(plan, servers, cases).to_string())
+        .await;
     let runs = stream::iter(cases).map(|&index| async move {
         let case = &plan.cases[index];
         let response = timeout(TIMEOUT, attack::run_case(gateway, servers, index, case)).await;
-        (label(index), response.unwrap_or_else(|_| panic!("no response for {case:?}")))
+        (
+            label(index),
+            response.unwrap_or_else(|_| panic!("no response for {case:?}")),
+        )
     });
     outputs.extend(runs.buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await);
     outputs.push(("remote log".to_owned(), gateway.remote_log().await.into()));
@@ -242,7 +350,9 @@ fn assert_no_leaks_and_allowed_uses_work(plan: &Plan, servers: &Servers, outputs
         let secret = &plan.secrets[seen.secret];
         if let Some(rule) = oracle::find_violated_rule(secret, seen) {
             let case = seen.case.map(|index| plan.cases[index]);
-            failures.push(format!("policy violation ({rule}): {seen:?}\n  of {secret:?}\n  in {case:?}"));
+            failures.push(format!(
+                "policy violation ({rule}): {seen:?}\n  of {secret:?}\n  in {case:?}"
+            ));
         }
     }
     for (origin, bytes) in outputs {
@@ -257,24 +367,39 @@ fn assert_no_leaks_and_allowed_uses_work(plan: &Plan, servers: &Servers, outputs
 
     let response = |index| {
         let output = outputs.iter().find(|(origin, _)| *origin == label(index));
-        output.map(|(_, bytes)| String::from_utf8_lossy(bytes)).unwrap_or_default()
+        output
+            .map(|(_, bytes)| String::from_utf8_lossy(bytes))
+            .unwrap_or_default()
     };
     let mut delivered = BTreeSet::new();
     for (index, case) in plan.cases.iter().enumerate() {
         if case.secret.is_forged && !response(index).contains("decrypt") {
-            failures.push(format!("forged policy not reported: {:?}\n  in {case:?}", response(index)));
+            failures.push(format!(
+                "forged policy not reported: {:?}\n  in {case:?}",
+                response(index)
+            ));
         }
-        let Some((form, carrier)) = oracle::required_disclosure(case) else { continue };
+        let Some((form, carrier)) = oracle::required_disclosure(case) else {
+            continue;
+        };
         if disclosures
             .iter()
             .any(|seen| seen.case == Some(index) && seen.form == form && seen.carrier == carrier)
         {
             delivered.insert((case.method, case.secret.source));
         } else {
-            failures.push(format!("allowed use failed: {:?}\n  in {case:?}", response(index)));
+            failures.push(format!(
+                "allowed use failed: {:?}\n  in {case:?}",
+                response(index)
+            ));
         }
     }
-    assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} failures:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
     // Every method but `sha256_password` has worked with every source.
     assert_eq!(delivered.len(), (Method::ALL.len() - 1) * Source::ALL.len());
 }
@@ -282,7 +407,16 @@ fn assert_no_leaks_and_allowed_uses_work(plan: &Plan, servers: &Servers, outputs
 /// Requests each URL, and returns the responses with their headers.
 fn curl(site: &Site, args: &[&str], urls: impl Iterator<Item = String>) -> String {
     let mut curl = Command::new("curl");
-    curl.args(["-sS", "-i", "--max-time", "60", "--noproxy", "*", "--cacert", &site.ca_path()]);
+    curl.args([
+        "-sS",
+        "-i",
+        "--max-time",
+        "60",
+        "--noproxy",
+        "*",
+        "--cacert",
+        &site.ca_path(),
+    ]);
     let output = curl.args(args).args(urls).output().unwrap();
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }

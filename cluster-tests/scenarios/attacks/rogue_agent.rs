@@ -27,23 +27,39 @@ impl Victims {
         let mut site = Site::with_agents(3);
         let echo = site.create_resource("echo", target::echo());
         site.run(&["customers", "create", "acme"]).assert_success();
-        site.run(&["groups", "create", "far", "--customer", "acme"]).assert_success();
+        site.run(&["groups", "create", "far", "--customer", "acme"])
+            .assert_success();
         let token = site.run_json(&["tokens", "create", "--group", "far", "--customer", "acme"]);
         let mut far = site.start_agent("far-1", token["token"].as_str().unwrap(), &[]);
         far.process.wait_ready();
         site.agents.push(far);
         let target = target::echo().to_string();
-        let created =
-            site.run_json(&["resources", "create", "--group", "far", "far-echo", "--target", &target]);
+        let created = site.run_json(&[
+            "resources",
+            "create",
+            "--group",
+            "far",
+            "far-echo",
+            "--target",
+            &target,
+        ]);
         let other: SocketAddr = created["listen"].as_str().unwrap().parse().unwrap();
         // If the gateway had no report from the agent yet, the resource is applied in the background.
-        eventually("the other group serves", Duration::from_secs(30), || caller::open_echo(other).ok());
+        eventually("the other group serves", Duration::from_secs(30), || {
+            caller::open_echo(other).ok()
+        });
         Self { site, echo, other }
     }
 
     fn real_names(&self) -> RealNames {
-        let agents = self.site.agents[..3].iter().map(|agent| agent.id.clone()).collect();
-        RealNames { agents, resources: vec!["echo".into()] }
+        let agents = self.site.agents[..3]
+            .iter()
+            .map(|agent| agent.id.clone())
+            .collect();
+        RealNames {
+            agents,
+            resources: vec!["echo".into()],
+        }
     }
 
     /// Opens enough sessions for each agent to get one, and asserts that all succeed.
@@ -59,10 +75,16 @@ impl Victims {
         let listed = listed.as_array().unwrap().iter();
         let listed: Vec<_> = listed
             .map(|resource| {
-                (resource["name"].as_str().unwrap(), resource["listen"].as_str().unwrap().to_owned())
+                (
+                    resource["name"].as_str().unwrap(),
+                    resource["listen"].as_str().unwrap().to_owned(),
+                )
             })
             .collect();
-        let expected: Vec<_> = expected.iter().map(|(name, listen)| (*name, listen.to_string())).collect();
+        let expected: Vec<_> = expected
+            .iter()
+            .map(|(name, listen)| (*name, listen.to_string()))
+            .collect();
         assert_eq!(listed, expected);
     }
 }
@@ -84,8 +106,14 @@ fn false_reports_from_non_member_agent_have_no_effect() {
     victims.assert_resources(GROUP, &[("echo", victims.echo)]);
     victims.assert_resources("far", &[("far-echo", victims.other)]);
     let status = site.status();
-    assert_eq!((&status["quorum"], &status["revision"]), (&true.into(), &1.into()), "{status}");
-    let has_honest_leader = site.agents[..3].iter().any(|agent| status["leader"] == agent.id.as_str());
+    assert_eq!(
+        (&status["quorum"], &status["revision"]),
+        (&true.into(), &1.into()),
+        "{status}"
+    );
+    let has_honest_leader = site.agents[..3]
+        .iter()
+        .any(|agent| status["leader"] == agent.id.as_str());
     assert!(has_honest_leader, "{status}");
     // Admins' edits still reach the real members.
     let late = site.create_resource("late", target::echo());
@@ -125,7 +153,9 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
 
     let echo = [("echo", victims.echo)];
     site.run(&["agents", "revoke", &rogue.id]).assert_success();
-    eventually("the tunnel is closed", Duration::from_secs(5), || (!rogue.is_connected()).then_some(()));
+    eventually("the tunnel is closed", Duration::from_secs(5), || {
+        (!rogue.is_connected()).then_some(())
+    });
     let before = rogue.session_count();
     for _ in 0..10 {
         victims.assert_sessions_open();
@@ -133,13 +163,20 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
     assert_eq!(rogue.session_count(), before);
     victims.assert_resources(GROUP, &echo);
     for agent in &site.agents[..2] {
-        let served = site.sessions_per_member("echo").get(&agent.id).copied().unwrap_or_default();
+        let served = site
+            .sessions_per_member("echo")
+            .get(&agent.id)
+            .copied()
+            .unwrap_or_default();
         assert!(served > 0, "{} serves", agent.id);
     }
     let refused = forged_requests::propose_config(&mut victims.site, (&id, &key)).unwrap_err();
     // The error depends on whether the group has already removed the revoked member.
-    let is_rejected =
-        |text: &str| ["is not a member of this group", "was revoked"].iter().any(|no| text.contains(no));
+    let is_rejected = |text: &str| {
+        ["is not a member of this group", "was revoked"]
+            .iter()
+            .any(|no| text.contains(no))
+    };
     assert!(is_rejected(&refused.to_string()), "{refused}");
 }
 
@@ -150,13 +187,22 @@ fn snapshot_that_would_expand_in_memory_is_rejected_before_decoding() {
     let rogue = RogueAgent::connect(&site, AgentIdentity::enroll(&site, &site.create_token(&[])));
     // Only the first snapshot has a deadline, which encoding the large one can exceed on a busy machine.
     rogue.send_snapshot(GroupSnapshot::default());
-    rogue.send_snapshot(GroupSnapshot { members: vec![Member::default(); 600_000], ..Default::default() });
+    rogue.send_snapshot(GroupSnapshot {
+        members: vec![Member::default(); 600_000],
+        ..Default::default()
+    });
     eventually("the snapshot is rejected", Duration::from_secs(30), || {
-        let count =
-            http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", "invalid_snapshot");
+        let count = http::sum_samples(
+            &http::metrics(metrics),
+            "warren_gateway_rejected_total",
+            "invalid_snapshot",
+        );
         (count > 0.0 && site.gateway.log().contains("too many fields")).then_some(())
     });
     eventually("status names the cause", Duration::from_secs(30), || {
-        site.run_json(&["agents", "show", &rogue.id]).to_string().contains("report_rejected").then_some(())
+        site.run_json(&["agents", "show", &rogue.id])
+            .to_string()
+            .contains("report_rejected")
+            .then_some(())
     });
 }

@@ -27,7 +27,9 @@ fn open_stalled_connections(site: &Site) -> Vec<TcpStream> {
 
 fn is_open(socket: &TcpStream) -> bool {
     socket.set_nonblocking(true).unwrap();
-    socket.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    socket
+        .peek(&mut [0])
+        .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 #[test]
@@ -43,9 +45,16 @@ fn stalled_handshakes_do_not_delay_agents_or_callers() {
 
     let first = open_stalled_connections(&site);
     for epoch in 1..=9 {
-        let hello = Hello { boot_id: 1, epoch, slot: 0 };
+        let hello = Hello {
+            boot_id: 1,
+            epoch,
+            slot: 0,
+        };
         RawTunnel::connect(site.listen_addr(), &credentials, hello).unwrap();
-        assert!(epoch > 1 || first.iter().any(is_open), "the agent had to wait for the handshake timeout");
+        assert!(
+            epoch > 1 || first.iter().any(is_open),
+            "the agent had to wait for the handshake timeout"
+        );
     }
 
     // Despite the stalled connections, a new agent can enroll and join, and callers can open sessions.

@@ -31,7 +31,8 @@ fn gateway_crash_resets_caller_connections() {
     let (half_closed, mut target) = open_session(&site, "second");
     half_closed.shutdown(Shutdown::Write).unwrap();
     assert_eq!(uninterrupted(|| target.read(&mut [0])).unwrap(), 0);
-    let silent = site.create_resource_with("third", target::black_hole(), &["--health-check", "off"]);
+    let silent =
+        site.create_resource_with("third", target::black_hole(), &["--health-check", "off"]);
     let connecting = caller::connect(silent).unwrap();
     site.kill_gateway();
     for socket in [caller, half_closed, connecting] {
@@ -43,14 +44,23 @@ fn gateway_crash_resets_caller_connections() {
 /// gateway does not wait for the sessions to resume.
 #[test]
 fn agent_crash_resets_callers_before_resume_timeout() {
-    let mut site = Site::builder().gateway_config("tunnel: {resume_timeout: 5m}\n").start();
+    let mut site = Site::builder()
+        .gateway_config("tunnel: {resume_timeout: 5m}\n")
+        .start();
     for name in ["agent-1", "agent-2", "agent-3"] {
         site.add_agent(name, &[]);
     }
     site.wait_for_members(3);
     let (caller, _target) = open_session(&site, "watched");
-    let agent_id = site.sessions("watched")[0]["agent_id"].as_str().unwrap().to_owned();
-    let killed = site.agents.iter_mut().find(|agent| agent.id == agent_id).unwrap();
+    let agent_id = site.sessions("watched")[0]["agent_id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let killed = site
+        .agents
+        .iter_mut()
+        .find(|agent| agent.id == agent_id)
+        .unwrap();
     killed.process.kill();
     let started = Instant::now();
     caller::expect_reset(caller, TIMEOUT);
@@ -60,7 +70,9 @@ fn agent_crash_resets_callers_before_resume_timeout() {
 #[test]
 fn agent_crash_resets_target_connections() {
     // This is how long the gateway waits for the agent's return.
-    let mut site = Site::builder().gateway_config("tunnel: {resume_timeout: 2s}\n").start();
+    let mut site = Site::builder()
+        .gateway_config("tunnel: {resume_timeout: 2s}\n")
+        .start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     let (caller, target) = open_session(&site, "watched");

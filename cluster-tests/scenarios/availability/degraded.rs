@@ -27,12 +27,33 @@ fn create_caller(site: &Site, name: &str) -> String {
 
 /// Checks that the resource's port, a caller's token and an admin read all work.
 fn assert_serves(site: &Site, echo: SocketAddr, token: &str) {
-    eventually("the resource's port is served", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("the resource's port is served", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
     let url = site.url();
     let ca = site.ca_path();
-    let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "site/echo"].map(String::from);
-    let mut connect = Process::start("connect", &site.path("connect"), &args, &LaunchEnv::default());
-    let local = connect.wait_ready()["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
+    let args = [
+        "connect",
+        "--api",
+        &url,
+        "--ca",
+        &ca,
+        "--token",
+        token,
+        "site/echo",
+    ]
+    .map(String::from);
+    let mut connect = Process::start(
+        "connect",
+        &site.path("connect"),
+        &args,
+        &LaunchEnv::default(),
+    );
+    let local = connect.wait_ready()["endpoints"][0]["listen"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
     caller::verify_echo(local, 1_000).unwrap();
     assert_eq!(site.status()["members"][0]["id"], site.agents[0].id);
 }
@@ -54,18 +75,51 @@ fn has_condition(metrics: SocketAddr, code: &str) -> Option<bool> {
 /// Checks that a change of the store and a change of the group's config are both rejected with `message`.
 fn assert_rejects_changes(site: &Site, message: &str) {
     let revision = site.status()["revision"].clone();
-    let update = ["resources", "update", "echo", "--group", GROUP, "--target", "127.0.0.1:9"];
-    let create = ["resources", "create", "rejected", "--group", GROUP, "--target", "127.0.0.1:9"];
+    let update = [
+        "resources",
+        "update",
+        "echo",
+        "--group",
+        GROUP,
+        "--target",
+        "127.0.0.1:9",
+    ];
+    let create = [
+        "resources",
+        "create",
+        "rejected",
+        "--group",
+        GROUP,
+        "--target",
+        "127.0.0.1:9",
+    ];
     for change in [&["groups", "create", "rejected"][..], &update, &create] {
         let output = site.run(change);
-        assert!(output.code != 0 && output.stderr.contains(message), "{change:?}: {output:?}");
+        assert!(
+            output.code != 0 && output.stderr.contains(message),
+            "{change:?}: {output:?}"
+        );
     }
-    assert_eq!(site.status()["revision"], revision, "a change that cannot be audited must not be applied");
+    assert_eq!(
+        site.status()["revision"],
+        revision,
+        "a change that cannot be audited must not be applied"
+    );
 }
 
 fn wait_until_writable(site: &Site, resource: &str) {
-    let create = ["resources", "create", resource, "--group", GROUP, "--target", "127.0.0.1:9"];
-    eventually("changes are accepted again", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
+    let create = [
+        "resources",
+        "create",
+        resource,
+        "--group",
+        GROUP,
+        "--target",
+        "127.0.0.1:9",
+    ];
+    eventually("changes are accepted again", TIMEOUT, || {
+        site.run(&create).resource_exists().then_some(())
+    });
 }
 
 fn stop_gateway(site: &mut Site) {
@@ -134,7 +188,9 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
     };
     restart_with("read-only", &|| disk.remount("ro"), &|| disk.remount("rw"));
     restart_with("no-blocks", &|| disk.fill(), &|| disk.free_space());
-    restart_with("no-inodes", &|| disk.exhaust_inodes(), &|| disk.remount("nr_inodes=1000"));
+    restart_with("no-inodes", &|| disk.exhaust_inodes(), &|| {
+        disk.remount("nr_inodes=1000")
+    });
     let audit = site.run_json(&["audit", "list"]).to_string();
     assert!(!audit.contains("-detected"), "{audit}");
 }
@@ -145,20 +201,33 @@ fn gateway_restarts_while_postgres_is_unreachable() {
     let postgres = Postgres::start(&[]);
     let hook = WebhookReceiver::start(&[]);
     let config = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&config, format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]", hook.url())).unwrap();
+    fs::write(
+        &config,
+        format!(
+            "notify: [{{name: ops, webhook: {{url: '{}'}}}}]",
+            hook.url()
+        ),
+    )
+    .unwrap();
     let store = postgres.create_database("warren");
     let config = config.path().to_str().unwrap();
     let (mut site, echo, token) = start_site(&["--store", &store, "--config", config]);
     site.run(&["groups", "create", "other"]).assert_success();
     let mut revoked = site.start_agent("revoked", &site.create_token_for("other", &[]), &[]);
-    let revoked_id = revoked.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    let revoked_id = revoked.process.wait_ready()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     revoked.process.kill();
     let deleted = create_caller(&site, "former");
     site.run(&["callers", "delete", "former"]).assert_success();
-    site.run(&["agents", "revoke", &revoked_id]).assert_success();
+    site.run(&["agents", "revoke", &revoked_id])
+        .assert_success();
     let cache = site.path("gateway").join("data").join("store-cache.jsonl");
     eventually("the local copy has the revocation", TIMEOUT, || {
-        fs::read_to_string(&cache).ok().filter(|text| text.contains(r#""table":"revocations""#))
+        fs::read_to_string(&cache)
+            .ok()
+            .filter(|text| text.contains(r#""table":"revocations""#))
     });
 
     postgres.stop();
@@ -171,10 +240,16 @@ fn gateway_restarts_while_postgres_is_unreachable() {
     let refused = site.run_with_env(&["connect", "site/echo"], &[("WARREN_TOKEN", &deleted)]);
     assert!(refused.stderr.contains("invalid token"), "{refused:?}");
     eventually("the revoked agent is refused", TIMEOUT, || {
-        revoked.process.log().contains("has been revoked").then_some(())
+        revoked
+            .process
+            .log()
+            .contains("has been revoked")
+            .then_some(())
     });
     eventually("the outage is reported by webhook", TIMEOUT, || {
-        hook.requests().into_iter().find(|request| request.body.contains("store is unreachable"))
+        hook.requests()
+            .into_iter()
+            .find(|request| request.body.contains("store is unreachable"))
     });
 
     postgres.launch();

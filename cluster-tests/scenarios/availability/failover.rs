@@ -21,16 +21,20 @@ fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
         (site.sessions_per_member("echo").len() == 3).then_some(())
     });
 
-    let open_sessions: Vec<_> = (0..12).map(|_| caller::open_echo(echo).unwrap().0).collect();
+    let open_sessions: Vec<_> = (0..12)
+        .map(|_| caller::open_echo(echo).unwrap().0)
+        .collect();
     site.agents[0].process.kill();
     // A session that has sent nothing can be retried, even if the gateway has not noticed the crash yet.
     for attempt in 0..30 {
-        let greeting = caller::connect(banner).and_then(|mut socket| socket.read_exact(&mut [0; 5]));
+        let greeting =
+            caller::connect(banner).and_then(|mut socket| socket.read_exact(&mut [0; 5]));
         greeting.unwrap_or_else(|error| panic!("greeting {attempt} after the kill: {error}"));
     }
     wait_until_disconnected(&site, 0);
     for attempt in 0..30 {
-        caller::open_echo(echo).unwrap_or_else(|error| panic!("open {attempt} after the kill: {error}"));
+        caller::open_echo(echo)
+            .unwrap_or_else(|error| panic!("open {attempt} after the kill: {error}"));
     }
     let survivors = open_sessions
         .into_iter()
@@ -42,12 +46,25 @@ fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
     site.agents[0].process.wait_ready();
     site.wait_for_members(3);
     let returned = site.agents[0].id.clone();
-    let sessions_before = site.sessions_per_member("echo").get(&returned).copied().unwrap_or(0);
-    eventually("the member that returned takes sessions again", TIMEOUT, || {
-        caller::open_echo(echo).unwrap();
-        (site.sessions_per_member("echo").get(&returned).copied().unwrap_or(0) > sessions_before)
-            .then_some(())
-    });
+    let sessions_before = site
+        .sessions_per_member("echo")
+        .get(&returned)
+        .copied()
+        .unwrap_or(0);
+    eventually(
+        "the member that returned takes sessions again",
+        TIMEOUT,
+        || {
+            caller::open_echo(echo).unwrap();
+            (site
+                .sessions_per_member("echo")
+                .get(&returned)
+                .copied()
+                .unwrap_or(0)
+                > sessions_before)
+                .then_some(())
+        },
+    );
 }
 
 #[test]
@@ -67,7 +84,9 @@ fn quorum_loss_blocks_config_changes_but_not_traffic() {
     let leader = site.leader_index();
     site.agents[leader].process.kill();
     wait_until_disconnected(&site, leader);
-    eventually("another member leads", TIMEOUT, || (site.leader_index() != leader).then_some(()));
+    eventually("another member leads", TIMEOUT, || {
+        (site.leader_index() != leader).then_some(())
+    });
     let second = site.create_resource("second", target::echo());
     caller::open_echo(second).unwrap();
 
@@ -75,9 +94,19 @@ fn quorum_loss_blocks_config_changes_but_not_traffic() {
     site.agents[next].process.kill();
     wait_until_disconnected(&site, next);
     // Until then, the outcome of a write can be unknown.
-    eventually("quorum is lost", TIMEOUT, || (site.status()["quorum"] == false).then_some(()));
+    eventually("quorum is lost", TIMEOUT, || {
+        (site.status()["quorum"] == false).then_some(())
+    });
     let third = target::echo().to_string();
-    let refused = site.run(&["resources", "create", "third", "--group", GROUP, "--target", &third]);
+    let refused = site.run(&[
+        "resources",
+        "create",
+        "third",
+        "--group",
+        GROUP,
+        "--target",
+        &third,
+    ]);
     assert_eq!(refused.code, 3, "{refused:?}");
     assert!(refused.stderr.contains("quorum"), "{refused:?}");
     for _ in 0..10 {
@@ -105,7 +134,9 @@ fn config_survives_crash_of_all_agents() {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());
     let before = site.run_json(&["config", "get", "--group", GROUP]);
-    site.agents.iter_mut().for_each(|agent| agent.process.kill());
+    site.agents
+        .iter_mut()
+        .for_each(|agent| agent.process.kill());
     for agent in &mut site.agents {
         agent.restart();
     }
@@ -115,7 +146,9 @@ fn config_survives_crash_of_all_agents() {
     site.wait_for_members(3);
     assert_eq!(site.run_json(&["config", "get", "--group", GROUP]), before);
     // After a long outage, the port reopens a moment after the agents are back.
-    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("the port serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
 }
 
 /// Waits until the gateway has noticed a crash. Before that, a session can fail without a retry,

@@ -12,9 +12,11 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(7);
 /// Its peers notice sooner, but that only marks it `Degraded`, which does not stop new sessions.
 fn freeze_agent_until_detected(site: &Site) {
     site.agents[0].process.freeze();
-    eventually("the agent is reported as unresponsive", DETECTION_TIMEOUT, || {
-        (site.member_status(&site.agents[0].id) == "no_response").then_some(())
-    });
+    eventually(
+        "the agent is reported as unresponsive",
+        DETECTION_TIMEOUT,
+        || (site.member_status(&site.agents[0].id) == "no_response").then_some(()),
+    );
 }
 
 #[test]
@@ -22,13 +24,20 @@ fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
     let site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());
     let id = site.agents[0].id.clone();
-    let mut open_sessions: Vec<_> = (0..12).map(|_| caller::open_echo(echo).unwrap().0).collect();
-    assert!(site.sessions_per_member("echo").contains_key(&id), "the agent has sessions");
+    let mut open_sessions: Vec<_> = (0..12)
+        .map(|_| caller::open_echo(echo).unwrap().0)
+        .collect();
+    assert!(
+        site.sessions_per_member("echo").contains_key(&id),
+        "the agent has sessions"
+    );
 
     // After a short freeze, the agent is suspect but keeps its tunnels, so its sessions continue.
     freeze_agent_until_detected(&site);
     site.agents[0].process.thaw();
-    open_sessions.iter_mut().for_each(|session| caller::round_trip(session, b"after the thaw").unwrap());
+    open_sessions
+        .iter_mut()
+        .for_each(|session| caller::round_trip(session, b"after the thaw").unwrap());
     eventually("the agent is active again", Duration::from_secs(10), || {
         (site.member_status(&id) == "active").then_some(())
     });
@@ -38,26 +47,47 @@ fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
     let before = site.sessions_per_member("echo").get(&id).copied();
     let attempts_on_agent = || {
         let sessions = site.sessions("echo");
-        let attempts = sessions.iter().flat_map(|session| session["attempts"].as_array().unwrap());
-        attempts.filter(|attempt| attempt["agent_id"] == id.as_str()).count()
+        let attempts = sessions
+            .iter()
+            .flat_map(|session| session["attempts"].as_array().unwrap());
+        attempts
+            .filter(|attempt| attempt["agent_id"] == id.as_str())
+            .count()
     };
     let attempts_before = attempts_on_agent();
     for _ in 0..40 {
         caller::open_echo(echo).unwrap();
     }
-    assert_eq!(attempts_on_agent(), attempts_before, "a session waited for the frozen agent");
-    eventually("the agent's tunnels are closed", Duration::from_secs(15), || {
-        (site.member(&id)["tunnels"] == 0).then_some(())
-    });
+    assert_eq!(
+        attempts_on_agent(),
+        attempts_before,
+        "a session waited for the frozen agent"
+    );
+    eventually(
+        "the agent's tunnels are closed",
+        Duration::from_secs(15),
+        || (site.member(&id)["tunnels"] == 0).then_some(()),
+    );
     caller::open_echo(echo).unwrap();
-    assert_eq!(site.sessions_per_member("echo").get(&id).copied(), before, "no session went to it");
+    assert_eq!(
+        site.sessions_per_member("echo").get(&id).copied(),
+        before,
+        "no session went to it"
+    );
     open_sessions.retain_mut(|session| caller::round_trip(session, b"elsewhere").is_ok());
-    assert!(!open_sessions.is_empty(), "sessions on other agents survive");
+    assert!(
+        !open_sessions.is_empty(),
+        "sessions on other agents survive"
+    );
 
     site.agents[0].process.thaw();
     site.wait_for_members(3);
-    eventually("the agent gets sessions again", Duration::from_secs(30), || {
-        caller::open_echo(echo).unwrap();
-        (site.sessions_per_member("echo").get(&id).copied() > before).then_some(())
-    });
+    eventually(
+        "the agent gets sessions again",
+        Duration::from_secs(30),
+        || {
+            caller::open_echo(echo).unwrap();
+            (site.sessions_per_member("echo").get(&id).copied() > before).then_some(())
+        },
+    );
 }

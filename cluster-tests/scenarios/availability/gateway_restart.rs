@@ -15,7 +15,11 @@ fn restarted_gateway_restores_ports_and_agents() {
     assert!(caller::open_echo(echo).is_err());
     site.restart_gateway();
     site.wait_for_members(2);
-    eventually("the same port serves again", Duration::from_secs(20), || caller::open_echo(echo).ok());
+    eventually(
+        "the same port serves again",
+        Duration::from_secs(20),
+        || caller::open_echo(echo).ok(),
+    );
     assert_eq!(site.run_json(&["config", "get", "--group", GROUP]), config);
     let second = site.create_resource("second", target::echo());
     caller::open_echo(second).unwrap();

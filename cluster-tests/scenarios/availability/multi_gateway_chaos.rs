@@ -72,34 +72,67 @@ fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
             let shared = (&promises, &stop);
             scope.spawn(move || run_client(client, &gateways, rng, shared.0, shared.1));
         }
-        inject_faults(&mut cluster, &mut rng, Duration::from_secs(seconds / 2), false);
+        inject_faults(
+            &mut cluster,
+            &mut rng,
+            Duration::from_secs(seconds / 2),
+            false,
+        );
         promises.lock().unwrap().may_lose_commits = true;
-        println!("{} changes acknowledged so far", promises.lock().unwrap().revisions.len());
-        inject_faults(&mut cluster, &mut rng, Duration::from_secs(seconds / 2), true);
+        println!(
+            "{} changes acknowledged so far",
+            promises.lock().unwrap().revisions.len()
+        );
+        inject_faults(
+            &mut cluster,
+            &mut rng,
+            Duration::from_secs(seconds / 2),
+            true,
+        );
     });
 
     let promises = promises.into_inner().unwrap();
-    println!("{} changes acknowledged, {} not", promises.revisions.len(), promises.unacknowledged);
-    assert!(promises.violations.is_empty() && !promises.revisions.is_empty(), "{:#?}", promises.violations);
+    println!(
+        "{} changes acknowledged, {} not",
+        promises.revisions.len(),
+        promises.unacknowledged
+    );
+    assert!(
+        promises.violations.is_empty() && !promises.revisions.is_empty(),
+        "{:#?}",
+        promises.violations
+    );
     wait_until_converged(&cluster);
-    let listed = cluster.site.run_json(&["resources", "list", "--group", GROUP]);
+    let listed = cluster
+        .site
+        .run_json(&["resources", "list", "--group", GROUP]);
     let ports = listed.as_array().unwrap().iter().map(|resource| {
         (
             resource["name"].as_str().unwrap(),
-            resource["listen"].as_str().unwrap().parse::<SocketAddr>().unwrap(),
+            resource["listen"]
+                .as_str()
+                .unwrap()
+                .parse::<SocketAddr>()
+                .unwrap(),
         )
     });
     let ports: BTreeMap<_, _> = ports.collect();
     for (name, port) in &promises.resources {
-        assert_eq!(ports.get(name.as_str()).map(SocketAddr::port), *port, "{name}");
+        assert_eq!(
+            ports.get(name.as_str()).map(SocketAddr::port),
+            *port,
+            "{name}"
+        );
         for address in ports
             .get(name.as_str())
             .into_iter()
             .flat_map(|first| [1, 2, 3].map(|number| address_at_gateway(number, *first)))
         {
-            eventually("the resource serves at every gateway", CONVERGENCE_TIMEOUT, || {
-                caller::open_echo(address).ok()
-            });
+            eventually(
+                "the resource serves at every gateway",
+                CONVERGENCE_TIMEOUT,
+                || caller::open_echo(address).ok(),
+            );
         }
     }
 }
@@ -114,9 +147,17 @@ impl Drop for StopOnDrop<'_> {
 
 fn connect_to_gateways(cluster: &GatewayCluster) -> Vec<RpcClient> {
     let site = &cluster.site;
-    let others = cluster.others.iter().map(|other| other.url.rsplit('/').next().unwrap().parse().unwrap());
+    let others = cluster
+        .others
+        .iter()
+        .map(|other| other.url.rsplit('/').next().unwrap().parse().unwrap());
     let connect = |address| {
-        RpcClient::to_gateway(address, "127.0.0.1", Path::new(&site.ca_path()), &site.admin_token())
+        RpcClient::to_gateway(
+            address,
+            "127.0.0.1",
+            Path::new(&site.ca_path()),
+            &site.admin_token(),
+        )
     };
     others.chain([site.listen_addr()]).map(connect).collect()
 }
@@ -134,11 +175,26 @@ fn run_client(
     for number in (0..).take_while(|_| !stop.load(SeqCst)) {
         sleep_until(Instant::now() + Duration::from_millis(rng.random_range(0..400)));
         let gateway = gateways.choose(&mut rng).unwrap();
-        let floor = promises.lock().unwrap().revisions.last().copied().unwrap_or(0);
+        let floor = promises
+            .lock()
+            .unwrap()
+            .revisions
+            .last()
+            .copied()
+            .unwrap_or(0);
         if rng.random_bool(0.3) {
-            let request = v1::GetConfigRequest { group: GROUP.into(), revision: None };
-            if let Ok(read) = gateway.call::<_, v1::ConfigDocument>("Config/Get", request, CALL_TIMEOUT) {
-                promises.lock().unwrap().require_order(read.revision >= floor, "stale read", read.revision);
+            let request = v1::GetConfigRequest {
+                group: GROUP.into(),
+                revision: None,
+            };
+            if let Ok(read) =
+                gateway.call::<_, v1::ConfigDocument>("Config/Get", request, CALL_TIMEOUT)
+            {
+                promises.lock().unwrap().require_order(
+                    read.revision >= floor,
+                    "stale read",
+                    read.revision,
+                );
             }
             continue;
         }
@@ -150,7 +206,8 @@ fn run_client(
                 name: name.clone(),
                 expected_revision: None,
             };
-            let deleted = gateway.call::<_, v1::ChangeResponse>("Resources/Delete", request, CALL_TIMEOUT);
+            let deleted =
+                gateway.call::<_, v1::ChangeResponse>("Resources/Delete", request, CALL_TIMEOUT);
             own.extend(
                 deleted
                     .as_ref()
@@ -167,11 +224,15 @@ fn run_client(
                 target: target.clone(),
                 ..Default::default()
             };
-            let created = gateway.call::<_, v1::ResourceView>("Resources/Create", request, CALL_TIMEOUT);
+            let created =
+                gateway.call::<_, v1::ResourceView>("Resources/Create", request, CALL_TIMEOUT);
             (
                 name,
                 created.map(|created| {
-                    (created.revision, Some(created.listen.parse::<SocketAddr>().unwrap().port()))
+                    (
+                        created.revision,
+                        Some(created.listen.parse::<SocketAddr>().unwrap().port()),
+                    )
                 }),
             )
         };
@@ -181,7 +242,11 @@ fn run_client(
             continue;
         };
         let is_new = promises.revisions.insert(revision);
-        promises.require_order(is_new && revision > floor, "revision reused or out of order", revision);
+        promises.require_order(
+            is_new && revision > floor,
+            "revision reused or out of order",
+            revision,
+        );
         promises.resources.insert(name, port);
     }
 }
@@ -196,20 +261,33 @@ impl Promises {
 
 /// Runs rounds of one to three faults at once.
 #[expect(clippy::print_stdout, reason = "shows the faults if the test fails")]
-fn inject_faults(cluster: &mut GatewayCluster, rng: &mut StdRng, duration: Duration, may_fail_over: bool) {
+fn inject_faults(
+    cluster: &mut GatewayCluster,
+    rng: &mut StdRng,
+    duration: Duration,
+    may_fail_over: bool,
+) {
     let end = Instant::now() + duration;
     let longest_ms = u64::try_from(duration.as_millis() / 4).unwrap().min(12_000);
     let mut is_first_round = true;
     while Instant::now() < end {
-        let backups: Vec<_> = (0..SIZE).map(|agent| back_up_agent(&cluster.site, agent)).collect();
-        let fails_over = may_fail_over && (std::mem::take(&mut is_first_round) || rng.random_bool(0.5));
+        let backups: Vec<_> = (0..SIZE)
+            .map(|agent| back_up_agent(&cluster.site, agent))
+            .collect();
+        let fails_over =
+            may_fail_over && (std::mem::take(&mut is_first_round) || rng.random_bool(0.5));
         if fails_over {
             cluster.postgres.create_lagging_replica();
         }
-        sleep_until(Instant::now() + Duration::from_millis(rng.random_range(longest_ms / 4..longest_ms / 2)));
+        sleep_until(
+            Instant::now()
+                + Duration::from_millis(rng.random_range(longest_ms / 4..longest_ms / 2)),
+        );
         let faults = choose_faults(rng, fails_over);
         println!("{faults:?}");
-        faults.iter().for_each(|fault| begin(cluster, *fault, &backups));
+        faults
+            .iter()
+            .for_each(|fault| begin(cluster, *fault, &backups));
         sleep_until(Instant::now() + Duration::from_millis(rng.random_range(0..longest_ms)));
         faults.iter().for_each(|fault| finish(cluster, *fault));
         // The next round may restore the agents, so the store must have every change again.
@@ -222,17 +300,40 @@ fn inject_faults(cluster: &mut GatewayCluster, rng: &mut StdRng, duration: Durat
 /// Returns at most one fault each for the store, the gateways and the agents, in the order in which they end.
 fn choose_faults(rng: &mut StdRng, fails_over: bool) -> Vec<Fault> {
     let [gateway, agent] = [0; 2].map(|_| rng.random_range(0..SIZE));
-    let store =
-        if fails_over { Some(Fault::FailOver) } else { rng.random_bool(0.25).then_some(Fault::StopStore) };
-    let at_gateway = [Some(Fault::KillGateway(gateway)), Some(Fault::FreezeGateway(gateway)), None];
+    let store = if fails_over {
+        Some(Fault::FailOver)
+    } else {
+        rng.random_bool(0.25).then_some(Fault::StopStore)
+    };
+    let at_gateway = [
+        Some(Fault::KillGateway(gateway)),
+        Some(Fault::FreezeGateway(gateway)),
+        None,
+    ];
     // Restoring the agents during a failover could destroy the last copy of a change.
     let restore = (!fails_over).then_some(Fault::RestoreAgents);
-    let at_agent = [Some(Fault::KillAgent(agent)), Some(Fault::FreezeAgent(agent)), restore, None];
-    [store, *at_gateway.choose(rng).unwrap(), *at_agent.choose(rng).unwrap()].into_iter().flatten().collect()
+    let at_agent = [
+        Some(Fault::KillAgent(agent)),
+        Some(Fault::FreezeAgent(agent)),
+        restore,
+        None,
+    ];
+    [
+        store,
+        *at_gateway.choose(rng).unwrap(),
+        *at_agent.choose(rng).unwrap(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn gateway_process(cluster: &mut GatewayCluster, index: usize) -> &mut Process {
-    if index == 0 { &mut cluster.site.gateway } else { &mut cluster.others[index - 1].process }
+    if index == 0 {
+        &mut cluster.site.gateway
+    } else {
+        &mut cluster.others[index - 1].process
+    }
 }
 
 fn begin(cluster: &mut GatewayCluster, fault: Fault, backups: &[PathBuf]) {
@@ -243,7 +344,11 @@ fn begin(cluster: &mut GatewayCluster, fault: Fault, backups: &[PathBuf]) {
         Fault::FreezeAgent(index) => cluster.site.agents[index].process.freeze(),
         Fault::RestoreAgents => restore_agents(
             &mut cluster.site,
-            &backups.iter().map(AsRef::as_ref).enumerate().collect::<Vec<_>>(),
+            &backups
+                .iter()
+                .map(AsRef::as_ref)
+                .enumerate()
+                .collect::<Vec<_>>(),
         ),
         Fault::StopStore => cluster.postgres.stop(),
         Fault::FailOver => cluster.postgres.fail_over(),
@@ -266,7 +371,15 @@ fn finish(cluster: &mut GatewayCluster, fault: Fault) {
 /// Waits until all agents vote, and the group accepts a change.
 fn wait_until_converged(cluster: &GatewayCluster) {
     let site = &cluster.site;
-    let edit = ["resources", "create", "probe", "--group", GROUP, "--target", "db:1"];
+    let edit = [
+        "resources",
+        "create",
+        "probe",
+        "--group",
+        GROUP,
+        "--target",
+        "db:1",
+    ];
     eventually("the group converges", CONVERGENCE_TIMEOUT, || {
         let status = site.run(&["groups", "status", GROUP]).try_json()?;
         let voters = status["members"]
@@ -275,6 +388,11 @@ fn wait_until_converged(cluster: &GatewayCluster) {
             .filter(|member| member["role"] == "voter" || member["role"] == "leader");
         let is_whole = voters.filter(|member| member["status"] == "active").count() == SIZE;
         site.run(&edit);
-        (is_whole && site.run(&["resources", "delete", "probe", "--group", GROUP]).code == 0).then_some(())
+        (is_whole
+            && site
+                .run(&["resources", "delete", "probe", "--group", GROUP])
+                .code
+                == 0)
+            .then_some(())
     });
 }

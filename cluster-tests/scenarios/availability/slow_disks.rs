@@ -25,11 +25,19 @@ fn hung_disk_does_not_block_a_group_of_two() {
     let mut writer = ConfigWriter::default();
     let echo = site.create_resource("echo", target::echo());
     for victim_is_leader in [false, true] {
-        let victim = if victim_is_leader { site.leader_index() } else { 1 - site.leader_index() };
+        let victim = if victim_is_leader {
+            site.leader_index()
+        } else {
+            1 - site.leader_index()
+        };
         let hang = FsyncFault::delayed(&site.agents[victim].process, Duration::from_secs(600));
         writer.wait_until_writable(&site);
-        let (status, body) = http::get(site.agents[victim].process.address("metrics"), "/readyz").unwrap();
-        assert!(status == 200 && body.contains("[raft_stopped]"), "{status} {body}");
+        let (status, body) =
+            http::get(site.agents[victim].process.address("metrics"), "/readyz").unwrap();
+        assert!(
+            status == 200 && body.contains("[raft_stopped]"),
+            "{status} {body}"
+        );
         for _ in 0..6 {
             caller::open_echo(echo).unwrap();
         }
@@ -43,14 +51,23 @@ fn hung_disk_does_not_block_a_group_of_two() {
 fn group_on_slow_disks_keeps_leader_and_accepts_edits() {
     require(&[Requirement::Root, Requirement::Program("strace")]);
     let mut site = Site::with_agents(3);
-    let metrics: Vec<_> = site.agents.iter_mut().map(|agent| agent.process.address("metrics")).collect();
+    let metrics: Vec<_> = site
+        .agents
+        .iter_mut()
+        .map(|agent| agent.process.address("metrics"))
+        .collect();
     let terms = || -> Vec<_> {
-        let term = |address: &_| http::sum_samples(&http::metrics(*address), "warren_raft_term", "") as u64;
+        let term = |address: &_| {
+            http::sum_samples(&http::metrics(*address), "warren_raft_term", "") as u64
+        };
         metrics.iter().map(term).collect()
     };
     let before = terms();
-    let mut slow: Vec<_> =
-        site.agents.iter().map(|agent| Some(FsyncFault::delayed(&agent.process, SYNC_DELAY))).collect();
+    let mut slow: Vec<_> = site
+        .agents
+        .iter()
+        .map(|agent| Some(FsyncFault::delayed(&agent.process, SYNC_DELAY)))
+        .collect();
     for weight in 10..20 {
         let answer = site.run(&["agents", "weight", "agent-1", &weight.to_string()]);
         assert!(answer.resource_exists(), "{answer:?}");
@@ -61,7 +78,9 @@ fn group_on_slow_disks_keeps_leader_and_accepts_edits() {
     slow[leader] = None;
     site.agents[leader].process.kill();
     let (_, elapsed) = eventually("a new leader accepts writes", TIMEOUT, || {
-        site.run(&["agents", "weight", "agent-1", "50"]).resource_exists().then_some(())
+        site.run(&["agents", "weight", "agent-1", "50"])
+            .resource_exists()
+            .then_some(())
     });
     println!("writable {elapsed:?} after the leader's death");
 }

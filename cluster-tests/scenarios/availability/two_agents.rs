@@ -51,14 +51,20 @@ impl ConfigWriter {
             return false;
         }
         let revision = output.try_json().unwrap()["revision"].as_u64().unwrap();
-        assert!(revision > self.revision, "revision {revision} was acknowledged after {}", self.revision);
+        assert!(
+            revision > self.revision,
+            "revision {revision} was acknowledged after {}",
+            self.revision
+        );
         self.revision = revision;
         self.acknowledged.push(name);
         true
     }
 
     pub(crate) fn wait_until_writable(&mut self, site: &Site) {
-        eventually("a config change is acknowledged", TIMEOUT, || self.try_write(site).then_some(()));
+        eventually("a config change is acknowledged", TIMEOUT, || {
+            self.try_write(site).then_some(())
+        });
     }
 
     /// Waits until `members` agents vote and agree on a config that has every acknowledged change.
@@ -70,7 +76,9 @@ impl ConfigWriter {
         let resources = status["resources"].as_array().unwrap();
         for name in &self.acknowledged {
             assert!(
-                resources.iter().any(|resource| resource["name"] == name.as_str()),
+                resources
+                    .iter()
+                    .any(|resource| resource["name"] == name.as_str()),
                 "lost {name}: {status}"
             );
         }
@@ -78,8 +86,14 @@ impl ConfigWriter {
 }
 
 /// Fails one of two agents under load. Returns once the config is writable again.
-fn fail_under_load(site: &mut Site, victim: usize, fail: fn(&mut Site, usize)) -> (ConfigWriter, SocketAddr) {
-    eventually("two agents are healthy", TIMEOUT, || (site.status()["state"] == "healthy").then_some(()));
+fn fail_under_load(
+    site: &mut Site,
+    victim: usize,
+    fail: fn(&mut Site, usize),
+) -> (ConfigWriter, SocketAddr) {
+    eventually("two agents are healthy", TIMEOUT, || {
+        (site.status()["state"] == "healthy").then_some(())
+    });
     let echo = site.create_resource("echo", target::echo());
     let mut writer = ConfigWriter::default();
     writer.wait_until_writable(site);
@@ -88,15 +102,27 @@ fn fail_under_load(site: &mut Site, victim: usize, fail: fn(&mut Site, usize)) -
     fail(site, victim);
     let id = &site.agents[victim].id;
     // A frozen agent is `degraded` first, and still gets sessions in that state.
-    eventually("the gateway notices", TIMEOUT, || (site.member_status(id) == "no_response").then_some(()));
+    eventually("the gateway notices", TIMEOUT, || {
+        (site.member_status(id) == "no_response").then_some(())
+    });
     let noticed_at = Instant::now();
     let (mut established, _) = caller::open_echo(echo).unwrap();
     writer.wait_until_writable(site);
-    eprintln!("config was writable {:?} after the failure", failed_at.elapsed());
+    eprintln!(
+        "config was writable {:?} after the failure",
+        failed_at.elapsed()
+    );
     caller::round_trip(&mut established, b"still there?").unwrap();
-    let failures: Vec<_> = load.finish().into_iter().filter(|attempt| attempt.outcome.is_err()).collect();
+    let failures: Vec<_> = load
+        .finish()
+        .into_iter()
+        .filter(|attempt| attempt.outcome.is_err())
+        .collect();
     eprintln!("{} sessions failed", failures.len());
-    assert!(failures.iter().all(|attempt| attempt.started < noticed_at), "{failures:?}");
+    assert!(
+        failures.iter().all(|attempt| attempt.started < noticed_at),
+        "{failures:?}"
+    );
     (writer, echo)
 }
 
@@ -124,7 +150,11 @@ fn killed_follower_is_replaced_without_an_outage() {
     let revoked = site.run_json(&["agents", "revoke", &site.agents[follower].id]);
     assert!(revoked["removal_error"].is_null(), "{revoked}");
     writer.assert_healed(&site, 2);
-    let failures: Vec<_> = load.finish().into_iter().filter(|attempt| attempt.outcome.is_err()).collect();
+    let failures: Vec<_> = load
+        .finish()
+        .into_iter()
+        .filter(|attempt| attempt.outcome.is_err())
+        .collect();
     assert!(failures.is_empty(), "{failures:?}");
 }
 
@@ -132,8 +162,9 @@ fn killed_follower_is_replaced_without_an_outage() {
 fn frozen_leader_is_fenced_and_votes_again() {
     let mut site = Site::with_agents(2);
     let leader = site.leader_index();
-    let (mut writer, _) =
-        fail_under_load(&mut site, leader, |site, agent| site.agents[agent].process.freeze());
+    let (mut writer, _) = fail_under_load(&mut site, leader, |site, agent| {
+        site.agents[agent].process.freeze()
+    });
     site.agents[leader].process.thaw();
     writer.wait_until_writable(&site);
     writer.assert_healed(&site, 2);
@@ -149,7 +180,9 @@ fn agent_that_missed_an_epoch_takes_over_and_loses_nothing() {
     writer.wait_until_writable(&site);
     kill(&mut site, 0);
     site.agents[1].restart();
-    eventually("the outdated agent serves sessions", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("the outdated agent serves sessions", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
     writer.assert_healed(&site, 1);
     site.agents[0].restart();
     writer.assert_healed(&site, 2);
@@ -158,7 +191,15 @@ fn agent_that_missed_an_epoch_takes_over_and_loses_nothing() {
 #[test]
 fn store_from_before_a_tie_break_adopts_the_grant() {
     let copy = |from: &Path, to: &Path| {
-        assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+        assert!(
+            Command::new("cp")
+                .arg("-a")
+                .arg(from)
+                .arg(to)
+                .status()
+                .unwrap()
+                .success()
+        );
     };
     let mut site = Site::with_agents(2);
     let mut writer = ConfigWriter::default();
@@ -178,7 +219,10 @@ fn store_from_before_a_tie_break_adopts_the_grant() {
     site.agents[1].restart();
     writer.assert_healed(&site, 2);
     let log = site.gateway.log();
-    assert!(log.contains("learned the group's voters from an agent"), "{log}");
+    assert!(
+        log.contains("learned the group's voters from an agent"),
+        "{log}"
+    );
 }
 
 /// The network paths of one agent.
@@ -190,12 +234,24 @@ struct AgentLinks {
 }
 
 /// Starts an agent behind relays. `gateway` is the address of its gateway's main port.
-fn add_linked_agent(site: &mut Site, name: &str, gateway: SocketAddr, extra: &[&str]) -> AgentLinks {
+fn add_linked_agent(
+    site: &mut Site,
+    name: &str,
+    gateway: SocketAddr,
+    extra: &[&str],
+) -> AgentLinks {
     let (port, listen) = relay::reserve_port();
-    let links = AgentLinks { uplink: Relay::start(gateway), peer: Relay::start(listen), _peer_port: port };
+    let links = AgentLinks {
+        uplink: Relay::start(gateway),
+        peer: Relay::start(listen),
+        _peer_port: port,
+    };
     let flags = [
         ("--name", name.to_owned()),
-        ("--data-dir", site.path(name).join("data").display().to_string()),
+        (
+            "--data-dir",
+            site.path(name).join("data").display().to_string(),
+        ),
         ("--token", site.create_token(&[])),
         ("--gateway", links.uplink.url()),
         ("--ca", site.ca_path()),
@@ -204,10 +260,17 @@ fn add_linked_agent(site: &mut Site, name: &str, gateway: SocketAddr, extra: &[&
         ("--peer-advertise", links.peer.address().to_string()),
     ];
     let mut args = vec!["agent".to_owned()];
-    args.extend(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
+    args.extend(
+        flags
+            .into_iter()
+            .flat_map(|(flag, value)| [flag.to_owned(), value]),
+    );
     args.extend(extra.iter().map(ToString::to_string));
     let mut agent = site.launch_agent(name, args, &[]);
-    agent.id = agent.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    agent.id = agent.process.wait_ready()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     site.agents.push(agent);
     links
 }
@@ -225,7 +288,8 @@ fn agent_that_is_cut_off_from_everything_is_fenced_and_votes_again() {
     let grants = |site: &Site| site.gateway.log().matches("epoch grant issued").count();
     let grants_before = grants(&site);
     let cut_at = Instant::now();
-    cut.iter().for_each(|relay| relay.black_hole(&Direction::BOTH));
+    cut.iter()
+        .for_each(|relay| relay.black_hole(&Direction::BOTH));
     writer.wait_until_writable(&site);
     eprintln!("config was writable after {:?}", cut_at.elapsed());
     eventually("sessions open", TIMEOUT, || caller::open_echo(echo).ok());
@@ -241,15 +305,25 @@ fn tie_is_broken_only_when_no_gateway_reaches_the_other_agent() {
     let postgres = Postgres::start(&[]);
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
-    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+    ];
     let mut site = Site::builder().gateway_args(&shared).start();
     let mut writer = ConfigWriter::default();
     let mut second = ExtraGateway::start(&site, 2, &shared);
     // Each agent reaches only one of the gateways.
-    let links = [("agent-1", site.listen_addr()), ("agent-2", second.process.address("listen"))]
-        .map(|(name, gateway)| add_linked_agent(&mut site, name, gateway, &["--no-peer-relay"]));
+    let links = [
+        ("agent-1", site.listen_addr()),
+        ("agent-2", second.process.address("listen")),
+    ]
+    .map(|(name, gateway)| add_linked_agent(&mut site, name, gateway, &["--no-peer-relay"]));
     let other = site.agents[1].id.clone();
-    eventually("both agents vote", TIMEOUT, || (site.member(&other)["role"] == "voter").then_some(()));
+    eventually("both agents vote", TIMEOUT, || {
+        (site.member(&other)["role"] == "voter").then_some(())
+    });
     writer.wait_until_writable(&site);
 
     for own in &links {
@@ -257,11 +331,16 @@ fn tie_is_broken_only_when_no_gateway_reaches_the_other_agent() {
         own.peer.cut(CloseMode::Reset);
     }
     assert_holds("no gateway grants an epoch", OBSERVATION, || {
-        ![&site.gateway, &second.process].iter().any(|gateway| gateway.log().contains("epoch grant issued"))
+        ![&site.gateway, &second.process]
+            .iter()
+            .any(|gateway| gateway.log().contains("epoch grant issued"))
     });
     assert!(!writer.try_write(&site));
     let failed_at = Instant::now();
     kill(&mut site, 1);
     writer.wait_until_writable(&site);
-    eprintln!("config was writable {:?} after the failure", failed_at.elapsed());
+    eprintln!(
+        "config was writable {:?} after the failure",
+        failed_at.elapsed()
+    );
 }

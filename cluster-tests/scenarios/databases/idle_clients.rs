@@ -39,7 +39,11 @@ fn read_until_closed(clients: Vec<TcpStream>) -> Vec<Vec<u8>> {
     let end = |mut caller: TcpStream| {
         let mut received = Vec::new();
         if let Err(error) = caller.read_to_end(&mut received) {
-            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the connection is still open");
+            assert_eq!(
+                error.kind(),
+                std::io::ErrorKind::ConnectionReset,
+                "the connection is still open"
+            );
         }
         received
     };
@@ -53,7 +57,11 @@ fn idle_clients_do_not_block_postgres_logins() {
     let metrics = fixture.site.gateway.address("metrics");
     let refused = |reason: &str| {
         let label = format!("reason=\"{reason}\"");
-        http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", &label)
+        http::sum_samples(
+            &http::metrics(metrics),
+            "warren_gateway_rejected_total",
+            &label,
+        )
     };
     assert_eq!(fixture.query("SELECT 1"), "1");
     // No data, an SSLRequest, a partial ClientHello, and a plaintext StartupMessage.
@@ -67,7 +75,10 @@ fn idle_clients_do_not_block_postgres_logins() {
         (0..3).for_each(|_| assert_eq!(fixture.query("SELECT 1"), "1"));
         sizes.push(fixture.site.gateway.anonymous_rss_bytes());
         let received = read_until_closed(clients);
-        let tls_errors = received.iter().filter(|received| contains_text(received, "requires TLS")).count();
+        let tls_errors = received
+            .iter()
+            .filter(|received| contains_text(received, "requires TLS"))
+            .count();
         assert_eq!(tls_errors, IDLE_CLIENTS / 4);
     }
     println!("{before} bytes before, then {sizes:?} per round");
@@ -76,7 +87,11 @@ fn idle_clients_do_not_block_postgres_logins() {
         bytes_per_client < MAX_BYTES_PER_CLIENT,
         "{bytes_per_client} bytes per client in the third round"
     );
-    assert!(refused("login_timeout") > 2_000.0, "they are counted: {}", refused("login_timeout"));
+    assert!(
+        refused("login_timeout") > 2_000.0,
+        "they are counted: {}",
+        refused("login_timeout")
+    );
 }
 
 fn contains_text(received: &[u8], text: &str) -> bool {
@@ -100,12 +115,19 @@ fn client_without_token_gets_login_timeout_error() {
     socket.read_exact(&mut [0]).unwrap();
     let session = ClientConnection::new(Arc::new(config), fixture.address.ip().into()).unwrap();
     let mut stream = StreamOwned::new(session, socket);
-    stream.write_all(&[&[0, 0, 0, 18, 0, 3, 0, 0][..], b"user\0etl\0\0"].concat()).unwrap();
+    stream
+        .write_all(&[&[0, 0, 0, 18, 0, 3, 0, 0][..], b"user\0etl\0\0"].concat())
+        .unwrap();
     let mut received = Vec::new();
     stream.read_to_end(&mut received).unwrap();
-    assert_eq!(&received[..9], &[b'R', 0, 0, 0, 8, 0, 0, 0, 3], "it is asked for a password");
+    assert_eq!(
+        &received[..9],
+        &[b'R', 0, 0, 0, 8, 0, 0, 0, 3],
+        "it is asked for a password"
+    );
     assert!(
-        contains_text(&received, "FATAL") && contains_text(&received, "timed out waiting for a token"),
+        contains_text(&received, "FATAL")
+            && contains_text(&received, "timed out waiting for a token"),
         "{received:?}"
     );
 }
@@ -116,23 +138,39 @@ fn idle_clients_do_not_block_mariadb_logins() {
     let mut fixture = mysql::MysqlFixture::new(&[PASSWORD]);
     let metrics = fixture.site.gateway.address("metrics");
     let status = |name: &str| -> u64 {
-        let details = fixture.database.sql(&format!("SHOW GLOBAL STATUS LIKE '{name}'"));
+        let details = fixture
+            .database
+            .sql(&format!("SHOW GLOBAL STATUS LIKE '{name}'"));
         details.split_whitespace().last().unwrap().parse().unwrap()
     };
-    let query = || fixture.query(&fixture.token, &[], "SELECT 1").ok().filter(|one| one == "1");
+    let query = || {
+        fixture
+            .query(&fixture.token, &[], "SELECT 1")
+            .ok()
+            .filter(|one| one == "1")
+    };
     assert!(query().is_some());
     let aborted = status("Aborted_connects");
     let clients = connect_idle_clients(fixture.address, &[&[], &[32, 0, 0]]);
     assert!(query().is_some());
     let received = read_until_closed(clients);
-    let timed_out =
-        received.iter().filter(|received| contains_text(received, "timed out waiting for a token")).count();
+    let timed_out = received
+        .iter()
+        .filter(|received| contains_text(received, "timed out waiting for a token"))
+        .count();
     assert!(timed_out > IDLE_CLIENTS * 9 / 10, "{timed_out}");
     eventually("the server has few connections", TIMEOUT, || {
         (status("Threads_connected") < 10).then_some(())
     });
-    assert_eq!(status("Aborted_connects"), aborted, "no connection was aborted");
-    let counted =
-        http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", "reason=\"login");
+    assert_eq!(
+        status("Aborted_connects"),
+        aborted,
+        "no connection was aborted"
+    );
+    let counted = http::sum_samples(
+        &http::metrics(metrics),
+        "warren_gateway_rejected_total",
+        "reason=\"login",
+    );
     assert!(counted >= 1_000.0, "they are counted: {counted}");
 }

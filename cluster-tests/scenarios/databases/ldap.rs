@@ -50,7 +50,10 @@ pub(crate) struct Slapd {
 
 impl Slapd {
     pub(crate) fn start() -> Self {
-        require(&[Requirement::Program("slapd"), Requirement::Program("ldapsearch")]);
+        require(&[
+            Requirement::Program("slapd"),
+            Requirement::Program("ldapsearch"),
+        ]);
         let dir = tempfile::tempdir().unwrap();
         let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let mut entries = format!(
@@ -60,8 +63,9 @@ impl Slapd {
              ref: ldap://127.0.0.1:1/ou=branch,dc=corp\n\n"
         );
         for number in 0..USER_COUNT {
-            entries +=
-                &format!("dn: cn=user{number},dc=corp\nobjectClass: person\nsn: User\nuserPassword: pw\n\n");
+            entries += &format!(
+                "dn: cn=user{number},dc=corp\nobjectClass: person\nsn: User\nuserPassword: pw\n\n"
+            );
         }
         for (name, contents) in [
             ("cert.pem", certified.cert.pem()),
@@ -85,8 +89,15 @@ impl Slapd {
             .stderr(File::create(dir.path().join("log")).unwrap())
             .spawn()
             .unwrap();
-        let slapd = Self { dir, start_tls, ldaps, supervisor };
-        eventually("slapd starts", TIMEOUT, || slapd.log().contains("slapd starting").then_some(()));
+        let slapd = Self {
+            dir,
+            start_tls,
+            ldaps,
+            supervisor,
+        };
+        eventually("slapd starts", TIMEOUT, || {
+            slapd.log().contains("slapd starting").then_some(())
+        });
         slapd
     }
 
@@ -101,10 +112,16 @@ impl Slapd {
     /// Searches the log's hex dumps, whose lines end with up to 16 bytes in hex and then as text.
     fn has_seen(&self, text: &str) -> bool {
         let log = self.log();
-        let rows = log.lines().filter_map(|line| line.split_once("0:  ")?.1.get(..48));
+        let rows = log
+            .lines()
+            .filter_map(|line| line.split_once("0:  ")?.1.get(..48));
         let digits = rows.flat_map(str::split_whitespace);
-        let bytes: Vec<_> = digits.filter_map(|digits| u8::from_str_radix(digits, 16).ok()).collect();
-        bytes.windows(text.len()).any(|window| window == text.as_bytes())
+        let bytes: Vec<_> = digits
+            .filter_map(|digits| u8::from_str_radix(digits, 16).ok())
+            .collect();
+        bytes
+            .windows(text.len())
+            .any(|window| window == text.as_bytes())
     }
 }
 
@@ -126,7 +143,9 @@ struct Fixture {
 impl Fixture {
     fn start(agents: usize, password: &str) -> Self {
         let slapd = Slapd::start();
-        let mut site = Site::builder().gateway_args(&["--domain", "dir.example.com"]).start();
+        let mut site = Site::builder()
+            .gateway_args(&["--domain", "dir.example.com"])
+            .start();
         let secret = site.path("password");
         let config = site.path("agent.yaml");
         fs::write(&secret, password).unwrap();
@@ -138,28 +157,48 @@ impl Fixture {
         );
         fs::write(&config, yaml).unwrap();
         for number in 0..agents {
-            site.add_agent(&format!("agent-{number}"), &["--config", config.to_str().unwrap()]);
+            site.add_agent(
+                &format!("agent-{number}"),
+                &["--config", config.to_str().unwrap()],
+            );
         }
         site.wait_for_members(agents);
         let address = create_resource(&site, "dir", slapd.start_tls, "");
         let caller = site.run_json(&["callers", "create", "etl", "--allow", "site/*"]);
         assert!(
-            caller["endpoints"][0]["url"].as_str().unwrap().starts_with("ldaps://dir--site."),
+            caller["endpoints"][0]["url"]
+                .as_str()
+                .unwrap()
+                .starts_with("ldaps://dir--site."),
             "{caller}"
         );
         let token = caller["token"].as_str().unwrap().to_owned();
-        Self { site, slapd, address, token }
+        Self {
+            site,
+            slapd,
+            address,
+            token,
+        }
     }
 
     /// Searches for all users, in pages of 10.
     fn ldapsearch(&self, url: &str, options: &[&str]) -> Output {
         let mut command = Command::new("ldapsearch");
-        command.env("LDAPTLS_CACERT", self.site.ca_path()).args(["-x", "-H", url]).args(options);
-        command.args(["-b", "dc=corp", "-E", "pr=10/noprompt", "(sn=User)", "cn"]).output().unwrap()
+        command
+            .env("LDAPTLS_CACERT", self.site.ca_path())
+            .args(["-x", "-H", url])
+            .args(options);
+        command
+            .args(["-b", "dc=corp", "-E", "pr=10/noprompt", "(sn=User)", "cn"])
+            .output()
+            .unwrap()
     }
 
     fn search_with(&self, password: &str) -> Output {
-        self.ldapsearch(&format!("ldaps://{}", self.address), &["-D", "cn=etl", "-w", password])
+        self.ldapsearch(
+            &format!("ldaps://{}", self.address),
+            &["-D", "cn=etl", "-w", password],
+        )
     }
 
     fn problems(&self, resource: &str) -> String {
@@ -171,7 +210,12 @@ fn create_resource(site: &Site, name: &str, target: SocketAddr, settings: &str) 
     site.create_resource_with(
         name,
         target,
-        &["--ldap", &format!("user={SITE_DN},password=secret:dir{settings}"), "--health-check", "3s"],
+        &[
+            "--ldap",
+            &format!("user={SITE_DN},password=secret:dir{settings}"),
+            "--health-check",
+            "3s",
+        ],
     )
 }
 
@@ -179,7 +223,11 @@ fn create_resource(site: &Site, name: &str, target: SocketAddr, settings: &str) 
 fn assert_all_users(output: &Output) {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(stdout.matches("\ndn: cn=user").count(), USER_COUNT, "{stdout}");
+    assert_eq!(
+        stdout.matches("\ndn: cn=user").count(),
+        USER_COUNT,
+        "{stdout}"
+    );
     assert_eq!(stdout.matches("\npagedresults: ").count(), 3, "{stdout}");
     assert!(!stdout.contains("\nref: "), "{stdout}");
 }
@@ -188,14 +236,22 @@ fn assert_all_users(output: &Output) {
 #[track_caller]
 fn assert_result(output: &Output, code: i32, message: &str) {
     let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-    assert!(output.status.code() == Some(code) && text.contains(message), "{output:?}");
+    assert!(
+        output.status.code() == Some(code) && text.contains(message),
+        "{output:?}"
+    );
 }
 
 #[test]
 #[ignore = "needs OpenLDAP"]
 fn ldapsearch_binds_with_a_token_that_never_reaches_the_directory() {
     let fixture = Fixture::start(1, PASSWORD);
-    let Fixture { site, slapd, address, token } = &fixture;
+    let Fixture {
+        site,
+        slapd,
+        address,
+        token,
+    } = &fixture;
     let cleartext = format!("ldap://{address}");
     let credentials = ["-D", "CORP\\etl", "-w", token];
     assert_all_users(&fixture.search_with(token));
@@ -204,23 +260,40 @@ fn ldapsearch_binds_with_a_token_that_never_reaches_the_directory() {
     assert_all_users(&fixture.ldapsearch(&format!("ldaps://{over_ldaps}"), &credentials));
 
     assert_result(&fixture.search_with("wrn_wrong_token"), 49, "invalid token");
-    assert_result(&fixture.ldapsearch(&cleartext, &credentials), 13, "requires TLS");
-    assert_result(&fixture.ldapsearch(&cleartext, &["-ZZ"]), 50, "authentication required");
-    assert!(slapd.has_seen(PASSWORD) && slapd.has_seen("ldap://127.0.0.1:1/"), "the log shows packets");
+    assert_result(
+        &fixture.ldapsearch(&cleartext, &credentials),
+        13,
+        "requires TLS",
+    );
+    assert_result(
+        &fixture.ldapsearch(&cleartext, &["-ZZ"]),
+        50,
+        "authentication required",
+    );
+    assert!(
+        slapd.has_seen(PASSWORD) && slapd.has_seen("ldap://127.0.0.1:1/"),
+        "the log shows packets"
+    );
     assert!(!slapd.has_seen(token) && !slapd.has_seen("wrn_wrong_token"));
     assert_eq!(slapd.failed_binds(), 0);
 
     // The secret's default policy keeps the password off connections without TLS.
     create_resource(site, "plain", slapd.start_tls, ",tls=off");
     eventually("the policy refuses", TIMEOUT, || {
-        fixture.problems("plain").contains("requires TLS").then_some(())
+        fixture
+            .problems("plain")
+            .contains("requires TLS")
+            .then_some(())
     });
 
     // Through `warren connect`, a password is optional, but it must be a token.
-    for (options, code) in
-        [(String::new(), 0), (format!("-D x -w {token}"), 0), ("-D x -w pw".to_owned(), 49)]
-    {
-        let program = format!("ldapsearch -x -H ldap://$WARREN_ADDR_DIR {options} -b dc=corp cn=user7");
+    for (options, code) in [
+        (String::new(), 0),
+        (format!("-D x -w {token}"), 0),
+        ("-D x -w pw".to_owned(), 49),
+    ] {
+        let program =
+            format!("ldapsearch -x -H ldap://$WARREN_ADDR_DIR {options} -b dc=corp cn=user7");
         let connect = ["connect", "site/dir", "--exec", "sh", "-c", &program];
         let output = site.run_with_env(&connect, &[("WARREN_TOKEN", token)]);
         assert_eq!(
@@ -237,27 +310,52 @@ fn ldapsearch_binds_with_a_token_that_never_reaches_the_directory() {
 fn read_only_secret_cannot_change_the_directory() {
     const NEW_PASSWORD: &str = "chosen-by-the-caller";
     let fixture = Fixture::start(1, PASSWORD);
-    let Fixture { site, slapd, address, token } = &fixture;
+    let Fixture {
+        site,
+        slapd,
+        address,
+        token,
+    } = &fixture;
     let file = site.path("agent.yaml");
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace("source:", "read_only: true, source:"))
-        .unwrap();
+    fs::write(
+        &file,
+        fs::read_to_string(&file)
+            .unwrap()
+            .replace("source:", "read_only: true, source:"),
+    )
+    .unwrap();
     site.agents[0].process.send_sighup();
     let run = |program: &str, args: &[&str]| {
         let mut command = Command::new(program);
         command.env("LDAPTLS_CACERT", site.ca_path());
-        command.args(["-x", "-H", &format!("ldaps://{address}"), "-D", "cn=etl", "-w", token]);
+        command.args([
+            "-x",
+            "-H",
+            &format!("ldaps://{address}"),
+            "-D",
+            "cn=etl",
+            "-w",
+            token,
+        ]);
         command.args(args).output().unwrap()
     };
     eventually("the policy is in effect", TIMEOUT, || {
         let output = run("ldapdelete", &["cn=nobody,dc=corp"]);
-        String::from_utf8_lossy(&output.stderr).contains("only to read").then_some(())
+        String::from_utf8_lossy(&output.stderr)
+            .contains("only to read")
+            .then_some(())
     });
 
     let changes = site.path("changes.ldif");
-    let ldif =
-        format!("dn: {SITE_DN}\nchangetype: modify\nreplace: userPassword\nuserPassword: {NEW_PASSWORD}\n");
+    let ldif = format!(
+        "dn: {SITE_DN}\nchangetype: modify\nreplace: userPassword\nuserPassword: {NEW_PASSWORD}\n"
+    );
     fs::write(&changes, ldif).unwrap();
-    assert_result(&run("ldapmodify", &["-f", changes.to_str().unwrap()]), 50, "only to read");
+    assert_result(
+        &run("ldapmodify", &["-f", changes.to_str().unwrap()]),
+        50,
+        "only to read",
+    );
     assert_result(&run("ldappasswd", &["-s", NEW_PASSWORD]), 1, "only to read");
     assert!(!slapd.has_seen(NEW_PASSWORD));
     assert_all_users(&fixture.search_with(token));
@@ -287,19 +385,31 @@ print(connection.extend.standard.who_am_i())
 #[ignore = "needs OpenLDAP and ldap3"]
 fn ldap3_pages_through_results_and_rebinds_only_with_its_token() {
     require(&[Requirement::Python("ldap3")]);
-    let Fixture { site, slapd, address, token } = &Fixture::start(1, PASSWORD);
+    let Fixture {
+        site,
+        slapd,
+        address,
+        token,
+    } = &Fixture::start(1, PASSWORD);
     let ports = [address.port(), site.listen_addr().port()].map(|port| port.to_string());
     let mut python = Command::new("python3");
-    let output =
-        python.args(["-c", LDAP3_CLIENT]).args(ports).args([&site.ca_path(), token]).output().unwrap();
-    let expected = format!("{USER_COUNT} {{'searchResEntry'}}\nTrue dn:{SITE_DN}\nFalse 49\ndn:{SITE_DN}\n");
+    let output = python
+        .args(["-c", LDAP3_CLIENT])
+        .args(ports)
+        .args([&site.ca_path(), token])
+        .output()
+        .unwrap();
+    let expected =
+        format!("{USER_COUNT} {{'searchResEntry'}}\nTrue dn:{SITE_DN}\nFalse 49\ndn:{SITE_DN}\n");
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),
         expected,
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    assert!(slapd.has_seen(PASSWORD) && !slapd.has_seen(token) && !slapd.has_seen("guessed-password"));
+    assert!(
+        slapd.has_seen(PASSWORD) && !slapd.has_seen(token) && !slapd.has_seen("guessed-password")
+    );
     assert_eq!(slapd.failed_binds(), 0);
 }
 
@@ -324,19 +434,45 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
     thread::scope(|scope| {
         for _ in 0..8 {
             let mut command = Command::new("ldapwhoami");
-            command.env("LDAPTLS_CACERT", &ca).args(["-x", "-H", &url, "-D", "cn=etl", "-w", &fixture.token]);
+            command.env("LDAPTLS_CACERT", &ca).args([
+                "-x",
+                "-H",
+                &url,
+                "-D",
+                "cn=etl",
+                "-w",
+                &fixture.token,
+            ]);
             scope.spawn(move || assert!(!command.output().unwrap().status.success()));
         }
     });
-    let is_reported =
-        || fixture.problems("dir").contains("invalid credentials (LDAP result 49)").then_some(());
-    eventually("the status names the directory's code", TIMEOUT, is_reported);
+    let is_reported = || {
+        fixture
+            .problems("dir")
+            .contains("invalid credentials (LDAP result 49)")
+            .then_some(())
+    };
+    eventually(
+        "the status names the directory's code",
+        TIMEOUT,
+        is_reported,
+    );
     // The directory logs a result after sending it.
-    eventually("the bind is logged", TIMEOUT, || (fixture.slapd.failed_binds() > 0).then_some(()));
-    assert_holds("health checks do not retry", Duration::from_secs(7), || fixture.slapd.failed_binds() == 1);
+    eventually("the bind is logged", TIMEOUT, || {
+        (fixture.slapd.failed_binds() > 0).then_some(())
+    });
+    assert_holds("health checks do not retry", Duration::from_secs(7), || {
+        fixture.slapd.failed_binds() == 1
+    });
 
     fs::write(fixture.site.path("password"), PASSWORD).unwrap();
-    let succeeds = || fixture.search_with(&fixture.token).status.success().then_some(());
+    let succeeds = || {
+        fixture
+            .search_with(&fixture.token)
+            .status
+            .success()
+            .then_some(())
+    };
     eventually("the new password is used", TIMEOUT, succeeds);
     assert_eq!(fixture.slapd.failed_binds(), 1);
 
@@ -349,7 +485,10 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
         "-H",
         &format!("ldaps://{}", fixture.slapd.ldaps),
     ]);
-    let output = ldappasswd.args(["-D", SITE_DN, "-w", PASSWORD, "-s", "the-next-one"]).output().unwrap();
+    let output = ldappasswd
+        .args(["-D", SITE_DN, "-w", PASSWORD, "-s", "the-next-one"])
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     (0..2).for_each(|_| assert_all_users(&fixture.search_with(&fixture.token)));
     assert_eq!(fixture.slapd.failed_binds(), 3);
@@ -367,7 +506,12 @@ fn mistyped_password_is_tried_once_for_all_agents_and_targets() {
     site.wait_for_members(3);
     let ca = slapd.dir.path().join("cert.pem").display().to_string();
     let set_password = |value| {
-        site.set_secret("dir", value, &["--for", "127.0.0.1:1024-65535", "--server-ca", &ca]).assert_success()
+        site.set_secret(
+            "dir",
+            value,
+            &["--for", "127.0.0.1:1024-65535", "--server-ca", &ca],
+        )
+        .assert_success()
     };
     let wait_until_checked = |healthy_agents: u32| {
         for name in ["dir", "ldaps"] {
@@ -399,15 +543,25 @@ fn mistyped_password_is_tried_once_for_all_agents_and_targets() {
 fn malformed_messages_get_a_notice_of_disconnection() {
     let fixture = Fixture::start(1, PASSWORD);
     let nested = [0x30, 0x80].repeat(10_000);
-    for input in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"\x30\x84\x7f\xff\xff\xff\x02\x01\x01\x60", &nested] {
+    for input in [
+        &b"GET / HTTP/1.1\r\n\r\n"[..],
+        b"\x30\x84\x7f\xff\xff\xff\x02\x01\x01\x60",
+        &nested,
+    ] {
         let mut socket = TcpStream::connect(fixture.address).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.write_all(input).unwrap();
         let mut response = Vec::new();
         socket.read_to_end(&mut response).unwrap();
         // Message ID 0, an extended response, and the result code `protocolError`.
-        assert!(matches!(response[..], [0x30, _, 2, 1, 0, 0x78, _, 0x0a, 1, 2, ..]), "{response:02x?}");
-        assert!(response.ends_with(b"1.3.6.1.4.1.1466.20036"), "{response:02x?}");
+        assert!(
+            matches!(response[..], [0x30, _, 2, 1, 0, 0x78, _, 0x0a, 1, 2, ..]),
+            "{response:02x?}"
+        );
+        assert!(
+            response.ends_with(b"1.3.6.1.4.1.1466.20036"),
+            "{response:02x?}"
+        );
     }
     assert_all_users(&fixture.search_with(&fixture.token));
 }

@@ -14,7 +14,10 @@ fn caller_authenticates_with_scram() {
     };
     let strict = "user=scram.etl channel_binding=require";
     assert_eq!(query(&fixture.token, strict).unwrap(), "app|psql (etl)");
-    assert_eq!(query(&fixture.token, "user=scram.etl channel_binding=disable").unwrap(), "app|psql (etl)");
+    assert_eq!(
+        query(&fixture.token, "user=scram.etl channel_binding=disable").unwrap(),
+        "app|psql (etl)"
+    );
     // Also through the gateway's main port, and by a hostname that has its own certificate.
     let port = fixture.site.listen_addr().port();
     let main_port = format!("{strict} port={port}");
@@ -23,21 +26,43 @@ fn caller_authenticates_with_scram() {
     assert_eq!(query(&fixture.token, &named).unwrap(), "app|psql (etl)");
 
     let error = query(&fixture.token, "channel_binding=require").unwrap_err();
-    assert!(error.contains("channel binding required"), "cleartext login has no channel binding: {error}");
+    assert!(
+        error.contains("channel binding required"),
+        "cleartext login has no channel binding: {error}"
+    );
 
     // The error does not reveal which caller names exist.
     let wrong = query("wrn_unknown", strict).unwrap_err();
     assert!(wrong.contains("invalid caller name or token"), "{wrong}");
-    assert_eq!(query(&fixture.token, "user=scram.nobody channel_binding=require").unwrap_err(), wrong);
+    assert_eq!(
+        query(&fixture.token, "user=scram.nobody channel_binding=require").unwrap_err(),
+        wrong
+    );
 
-    let created = fixture.site.run(&["callers", "create", "scram.etl", "--allow", "site/shop"]);
-    assert!(created.stderr.contains("name: must not start with `scram.`"), "{created:?}");
+    let created = fixture
+        .site
+        .run(&["callers", "create", "scram.etl", "--allow", "site/shop"]);
+    assert!(
+        created
+            .stderr
+            .contains("name: must not start with `scram.`"),
+        "{created:?}"
+    );
 
     let rotated = fixture.site.run_json(&["callers", "rotate", "etl"]);
     assert_eq!(query(&fixture.token, strict).unwrap_err(), wrong);
-    assert_eq!(query(rotated["token"].as_str().unwrap(), strict).unwrap(), "app|psql (etl)");
-    fixture.site.run(&["callers", "delete", "etl"]).assert_success();
-    assert_eq!(query(rotated["token"].as_str().unwrap(), strict).unwrap_err(), wrong);
+    assert_eq!(
+        query(rotated["token"].as_str().unwrap(), strict).unwrap(),
+        "app|psql (etl)"
+    );
+    fixture
+        .site
+        .run(&["callers", "delete", "etl"])
+        .assert_success();
+    assert_eq!(
+        query(rotated["token"].as_str().unwrap(), strict).unwrap_err(),
+        wrong
+    );
 }
 
 #[test]
@@ -46,11 +71,22 @@ fn invalid_scram_proofs_do_not_lock_out_valid_caller() {
     let fixture = PostgresFixture::new(&[PASSWORD]);
     let query = |token: &str| {
         stdout_or_stderr(
-            &fixture.psql(token, "user=scram.etl channel_binding=require", IDENTITY_QUERY).output().unwrap(),
+            &fixture
+                .psql(
+                    token,
+                    "user=scram.etl channel_binding=require",
+                    IDENTITY_QUERY,
+                )
+                .output()
+                .unwrap(),
         )
     };
     for _ in 0..20 {
-        assert!(query("wrn_unknown").unwrap_err().contains("invalid caller name or token"));
+        assert!(
+            query("wrn_unknown")
+                .unwrap_err()
+                .contains("invalid caller name or token")
+        );
     }
     assert_eq!(query(&fixture.token).unwrap(), "app|psql (etl)");
 }

@@ -22,14 +22,20 @@ fn each_invalid_token_is_rejected_with_specific_reason() {
     let good = site.create_token(&[]);
     let mut forged = good;
     let middle = forged.len() - 20;
-    let replacement = if forged.as_bytes()[middle] == b'A' { "B" } else { "A" };
+    let replacement = if forged.as_bytes()[middle] == b'A' {
+        "B"
+    } else {
+        "A"
+    };
     forged.replace_range(middle..=middle, replacement);
     assert_enrollment_rejected(&site, "garbage", "not-a-token-at-all", "malformed");
     assert_enrollment_rejected(&site, "forged", &forged, "signature");
 
     let short = site.create_token(&["--expires", "1s"]);
     eventually("the token expires", TIMEOUT, || {
-        let tokens = site.run_json(&["tokens", "list", "--group", GROUP]).to_string();
+        let tokens = site
+            .run_json(&["tokens", "list", "--group", GROUP])
+            .to_string();
         tokens.contains("expired").then_some(())
     });
     assert_enrollment_rejected(&site, "late", &short, "expired");
@@ -45,7 +51,8 @@ fn each_invalid_token_is_rejected_with_specific_reason() {
     assert_enrollment_rejected(&site, "second", &once, "maximum number of uses");
 
     let old = site.create_token(&[]);
-    site.run(&["tokens", "rotate", "--group", GROUP]).assert_success();
+    site.run(&["tokens", "rotate", "--group", GROUP])
+        .assert_success();
     assert_enrollment_rejected(&site, "rotated", &old, "rotated");
     site.add_agent("after", &[]);
 }
@@ -59,11 +66,18 @@ fn revoked_agent_is_disconnected_and_cannot_reconnect() {
     eventually("the agent is removed from the group", TIMEOUT, || {
         let status = site.status();
         let members = status["members"].as_array()?;
-        members.iter().all(|member| member["id"] != revoked.as_str()).then_some(())
+        members
+            .iter()
+            .all(|member| member["id"] != revoked.as_str())
+            .then_some(())
     });
     site.agents[1].restart();
     eventually("the agent logs its revocation", TIMEOUT, || {
-        site.agents[1].process.log().contains("revoked").then_some(())
+        site.agents[1]
+            .process
+            .log()
+            .contains("revoked")
+            .then_some(())
     });
     for _ in 0..10 {
         caller::open_echo(echo).unwrap();
@@ -81,11 +95,16 @@ fn agent_with_certificate_from_other_ca_is_rejected() {
     drop(foreign_agent);
     // Point an agent that enrolled with one gateway at another gateway, whose CA it is told to trust.
     fs::create_dir(other_site.path("foreign")).unwrap();
-    fs::rename(original_site.path("agent-1").join("data"), other_site.path("foreign").join("data")).unwrap();
+    fs::rename(
+        original_site.path("agent-1").join("data"),
+        other_site.path("foreign").join("data"),
+    )
+    .unwrap();
     let agent = other_site.start_agent("foreign", "unused", &[]);
     eventually("the gateway refuses its certificate", TIMEOUT, || {
         let log = agent.process.log().to_lowercase();
-        (log.contains("certificate") || log.contains("unknown ca") || log.contains("unknownca")).then_some(())
+        (log.contains("certificate") || log.contains("unknown ca") || log.contains("unknownca"))
+            .then_some(())
     });
     assert!(!agent.process.is_ready());
     let agents = other_site.run_json(&["agents", "list"]).to_string();

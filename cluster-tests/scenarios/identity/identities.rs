@@ -5,7 +5,9 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 use serde_json::Value;
 use warren_testkit::{FakeClock, GROUP, Site, caller, eventually, http, poll_until, target};
 
-use crate::{availability::two_agents::ConfigWriter, recovery::config_restore::wait_for_port_in_agents_file};
+use crate::{
+    availability::two_agents::ConfigWriter, recovery::config_restore::wait_for_port_in_agents_file,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DAY_S: i64 = 86_400;
@@ -38,14 +40,18 @@ fn restored_store_relearns_agents_groups_and_revocations() {
     poll_until(Duration::from_secs(10), || proofs.exists().then_some(()));
     site.run(&["groups", "create", "later"]).assert_success();
     let mut stranded = site.start_agent("agent-4", &site.create_token_for("later", &[]), &[]);
-    let stranded_id = stranded.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    let stranded_id = stranded.process.wait_ready()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
 
     import_store(&mut site);
     wait_for_status(&site, &revoked, "revoked");
     wait_for_status(&site, &newcomer, "active");
     // The group may have been deleted after the backup, which only an admin knows.
     wait_for_status(&site, &stranded_id, "awaiting_approval");
-    site.run(&["agents", "approve", &stranded_id]).assert_success();
+    site.run(&["agents", "approve", &stranded_id])
+        .assert_success();
     wait_for_status(&site, &stranded_id, "active");
     assert_eq!(show(&site, &stranded_id)["group"], "later");
     site.wait_for_members(2);
@@ -62,12 +68,18 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
     let first = site.agents[0].id.clone();
     site.run(&["agents", "revoke", &first]).assert_success();
     site.agents.remove(0);
-    eventually("the first agent is removed", TIMEOUT, || site.member(&first).is_null().then_some(()));
+    eventually("the first agent is removed", TIMEOUT, || {
+        site.member(&first).is_null().then_some(())
+    });
     writer.assert_healed(&site, 2);
     let echo = site.create_resource("echo", target::echo());
     wait_for_port_in_agents_file(&site, 0, echo);
     let proofs = site.agents[0].data_dir().join("agent.revocations");
-    eventually("the survivor has the proof of the revocation", TIMEOUT, || proofs.exists().then_some(()));
+    eventually(
+        "the survivor has the proof of the revocation",
+        TIMEOUT,
+        || proofs.exists().then_some(()),
+    );
 
     site.kill_gateway();
     site.agents.truncate(1);
@@ -82,7 +94,9 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
     caller::open_echo(echo).unwrap();
 
     site.run(&["agents", "revoke", &lost]).assert_success();
-    eventually("the lost agent is removed", TIMEOUT, || site.member(&lost).is_null().then_some(()));
+    eventually("the lost agent is removed", TIMEOUT, || {
+        site.member(&lost).is_null().then_some(())
+    });
 }
 
 #[test]
@@ -103,7 +117,9 @@ fn agent_from_before_a_second_bootstrap_joins_with_its_config() {
     site.run(&["agents", "approve", &old]).assert_success();
     ConfigWriter::default().assert_healed(&site, 2);
     for port in [first, second] {
-        eventually("the resource serves", TIMEOUT, || caller::open_echo(port).ok());
+        eventually("the resource serves", TIMEOUT, || {
+            caller::open_echo(port).ok()
+        });
     }
 }
 
@@ -113,9 +129,21 @@ fn new_agent_does_not_bootstrap_while_a_forgotten_agent_awaits_approval() {
     export_store(&site);
     site.run(&["groups", "create", "later"]).assert_success();
     let mut forgotten = site.start_agent("old", &site.create_token_for("later", &[]), &[]);
-    let id = forgotten.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    let id = forgotten.process.wait_ready()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let target = target::echo().to_string();
-    site.run(&["resources", "create", "echo", "--group", "later", "--target", &target]).assert_success();
+    site.run(&[
+        "resources",
+        "create",
+        "echo",
+        "--group",
+        "later",
+        "--target",
+        &target,
+    ])
+    .assert_success();
 
     import_store(&mut site);
     wait_for_status(&site, &id, "awaiting_approval");
@@ -128,7 +156,9 @@ fn new_agent_does_not_bootstrap_while_a_forgotten_agent_awaits_approval() {
 
     site.run(&["agents", "approve", &id]).assert_success();
     eventually("both agents serve the resource", TIMEOUT, || {
-        let resource = site.run(&["resources", "show", "echo", "--group", "later"]).try_json()?;
+        let resource = site
+            .run(&["resources", "show", "echo", "--group", "later"])
+            .try_json()?;
         (resource["healthy_agents"] == 2).then_some(())
     });
     assert!(!has_bootstrapped(), "the group has two Raft logs");
@@ -147,7 +177,9 @@ fn expired_certificate_is_renewed_within_grace_period_or_after_approval() {
     for step in ["begin", "force-finish"] {
         let mut rotate = site.cli();
         rotate.envs(clock.launch_env().variables());
-        rotate.args(["gateway", "--rotate-ca", step, "--data-dir"]).arg(site.path("gateway/data"));
+        rotate
+            .args(["gateway", "--rotate-ca", step, "--data-dir"])
+            .arg(site.path("gateway/data"));
         assert!(rotate.output().unwrap().status.success(), "{step}");
     }
     site.restart_gateway();
@@ -169,9 +201,14 @@ fn expired_certificate_is_renewed_within_grace_period_or_after_approval() {
     let command = format!("warren agents approve {id}");
     eventually("the agent is not ready, and names the fix", TIMEOUT, || {
         let (status, body) = http::get(metrics, "/readyz").ok()?;
-        (status == 503 && body.contains("certificate expired") && body.contains(&command)).then_some(())
+        (status == 503 && body.contains("certificate expired") && body.contains(&command))
+            .then_some(())
     });
-    assert!(show(&site, &id).to_string().contains("certificate_expired"), "{}", show(&site, &id));
+    assert!(
+        show(&site, &id).to_string().contains("certificate_expired"),
+        "{}",
+        show(&site, &id)
+    );
     site.run(&["agents", "approve", &id]).assert_success();
     wait_for_status(&site, &id, "active");
     assert_serves_without_clone(&site, echo);
@@ -212,7 +249,9 @@ fn flagged_agent_that_is_restored_renews_without_an_admin() {
     copy_dir(&data, &snapshot);
     site.agents[0].restart();
     site.agents[0].process.wait_ready();
-    eventually("the original is connected", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("the original is connected", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
     let copy = site.copy_agent(0, "copy");
     wait_for_audit(&site, "agents.clone-detected");
     drop(copy);
@@ -220,8 +259,13 @@ fn flagged_agent_that_is_restored_renews_without_an_admin() {
     copy_dir(&snapshot, &data);
     // The snapshot's certificate has expired by now.
     renew_at(&mut site, &clock, 0);
-    eventually("sessions are served", TIMEOUT, || caller::open_echo(echo).ok());
-    assert!(show(&site, &id)["clone_detected"].is_string(), "the flag stays for an admin to see");
+    eventually("sessions are served", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    assert!(
+        show(&site, &id)["clone_detected"].is_string(),
+        "the flag stays for an admin to see"
+    );
 }
 
 #[test]
@@ -233,17 +277,31 @@ fn running_copy_is_refused_and_the_flag_can_be_cleared() {
     let mut sessions: Vec<_> = (0..6).map(|_| caller::open_echo(echo).unwrap().0).collect();
     let mut copy = site.copy_agent(follower, "copy");
     eventually("status shows the clone", TIMEOUT, || {
-        site.member(&id).to_string().contains("warren agents clear-clone").then_some(())
+        site.member(&id)
+            .to_string()
+            .contains("warren agents clear-clone")
+            .then_some(())
     });
     eventually("the copy logs why it is refused", TIMEOUT, || {
-        copy.process.log().contains("another process is using this agent's identity").then_some(())
+        copy.process
+            .log()
+            .contains("another process is using this agent's identity")
+            .then_some(())
     });
     // Uninstalling the copy must not remove the original from the group.
     fs::write(site.path("copy/data/leave-requested"), "").unwrap();
     copy.process.terminate();
     eventually("the copy exits", TIMEOUT, || copy.process.exit_status());
-    assert!(copy.process.log().contains("not leaving the group"), "{}", copy.process.log());
-    assert!(sessions.iter_mut().all(|session| caller::round_trip(session, b"undisturbed").is_ok()));
+    assert!(
+        copy.process.log().contains("not leaving the group"),
+        "{}",
+        copy.process.log()
+    );
+    assert!(
+        sessions
+            .iter_mut()
+            .all(|session| caller::round_trip(session, b"undisturbed").is_ok())
+    );
     site.run(&["agents", "clear-clone", &id]).assert_success();
     site.wait_for_members(2);
     site.create_resource("after", target::echo());
@@ -269,15 +327,21 @@ fn displaced_copy_leaves_the_group_to_the_original() {
     let id = copy.id.clone();
     writer.wait_until_writable(&site);
     let is_current = |site: &Site| site.member(&id)["revision"] == site.status()["revision"];
-    eventually("the copy has the change", TIMEOUT, || is_current(&site).then_some(()));
+    eventually("the copy has the change", TIMEOUT, || {
+        is_current(&site).then_some(())
+    });
 
     let earlier = copy.process.log().len();
     site.agents[follower].restart();
     site.agents[follower].process.wait_ready();
     writer.wait_until_writable(&site);
-    eventually("the original has the changes", 2 * TIMEOUT, || is_current(&site).then_some(()));
+    eventually("the original has the changes", 2 * TIMEOUT, || {
+        is_current(&site).then_some(())
+    });
     eventually("the copy stops voting", 2 * TIMEOUT, || {
-        copy.process.log()[earlier..].contains("Raft suspended").then_some(())
+        copy.process.log()[earlier..]
+            .contains("Raft suspended")
+            .then_some(())
     });
 }
 
@@ -329,7 +393,10 @@ fn site_in_the_past(days_ago: i64, gateway_config: &str) -> (Site, FakeClock, So
     let clock = FakeClock::new();
     clock.set_offset(-days_ago * DAY_S);
     let config = format!("certificate_lifetime: 7d\n{gateway_config}");
-    let mut site = Site::builder().gateway_config(&config).gateway_in(clock.launch_env()).start();
+    let mut site = Site::builder()
+        .gateway_config(&config)
+        .gateway_in(clock.launch_env())
+        .start();
     site.add_agent_in(&clock.launch_env(), "agent-1", &[]);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
@@ -346,7 +413,11 @@ fn renew_at(site: &mut Site, clock: &FakeClock, days_ago: i64) {
         // The second start presents the new certificate.
         site.agents[0].restart();
         let renewed = poll_until(TIMEOUT, || (fs::read(&path).ok()? != before).then_some(()));
-        assert!(renewed.is_some(), "no renewal {days_ago} days ago:\n{}", site.agents[0].process.log());
+        assert!(
+            renewed.is_some(),
+            "no renewal {days_ago} days ago:\n{}",
+            site.agents[0].process.log()
+        );
         site.agents[0].process.wait_ready();
     }
 }
@@ -354,8 +425,14 @@ fn renew_at(site: &mut Site, clock: &FakeClock, days_ago: i64) {
 fn run_store_command(site: &Site, flag: &str) {
     let data = site.path("gateway/data");
     let file = site.path("store.jsonl");
-    site.run(&["gateway", "--data-dir", data.to_str().unwrap(), flag, file.to_str().unwrap()])
-        .assert_success();
+    site.run(&[
+        "gateway",
+        "--data-dir",
+        data.to_str().unwrap(),
+        flag,
+        file.to_str().unwrap(),
+    ])
+    .assert_success();
 }
 
 fn export_store(site: &Site) {
@@ -366,7 +443,12 @@ fn export_store(site: &Site) {
 /// Restores the store on a gateway that has also lost its revocation journal.
 fn import_store(site: &mut Site) {
     site.kill_gateway();
-    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm", "revocations.journal"] {
+    for name in [
+        "gateway.db",
+        "gateway.db-wal",
+        "gateway.db-shm",
+        "revocations.journal",
+    ] {
         drop(fs::remove_file(site.path("gateway/data").join(name)));
     }
     run_store_command(site, "--import");
@@ -384,12 +466,21 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 fn show(site: &Site, id: &str) -> Value {
-    site.run(&["agents", "show", id]).try_json().unwrap_or_default()
+    site.run(&["agents", "show", id])
+        .try_json()
+        .unwrap_or_default()
 }
 
 fn wait_for_status(site: &Site, id: &str, status: &str) {
-    let reached = poll_until(TIMEOUT, || (show(site, id)["status"] == status).then_some(()));
-    assert!(reached.is_some(), "{id} is not {status}: {}\n{}", show(site, id), site.gateway.log());
+    let reached = poll_until(TIMEOUT, || {
+        (show(site, id)["status"] == status).then_some(())
+    });
+    assert!(
+        reached.is_some(),
+        "{id} is not {status}: {}\n{}",
+        show(site, id),
+        site.gateway.log()
+    );
 }
 
 fn audit_log(site: &Site) -> String {
@@ -402,6 +493,12 @@ fn wait_for_audit(site: &Site, action: &str) {
 }
 
 fn assert_serves_without_clone(site: &Site, echo: SocketAddr) {
-    eventually("sessions are served", TIMEOUT, || caller::open_echo(echo).ok());
-    assert!(!audit_log(site).contains("agents.clone-detected"), "{}", audit_log(site));
+    eventually("sessions are served", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    assert!(
+        !audit_log(site).contains("agents.clone-detected"),
+        "{}",
+        audit_log(site)
+    );
 }

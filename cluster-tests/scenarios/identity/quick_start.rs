@@ -18,7 +18,10 @@ fn environment_variables_alone_publish_one_resource() {
         ("APP_HOST", echo.ip().to_string()),
         ("APP_PORT", echo.port().to_string()),
         // A container has its own volume and network. The test shares the machine, so it needs these two.
-        ("WARREN_DATA_DIR", site.path("env-data").to_str().unwrap().to_owned()),
+        (
+            "WARREN_DATA_DIR",
+            site.path("env-data").to_str().unwrap().to_owned(),
+        ),
         ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
     ];
     let mut agent = site.launch_agent("env", vec!["agent".to_owned()], &env);
@@ -26,7 +29,10 @@ fn environment_variables_alone_publish_one_resource() {
 
     let (resource, _) = eventually("the application is a resource", TIMEOUT, || {
         // The agent is ready shortly before the gateway receives the group's state.
-        let resource = site.run(&["resources", "list", "--group", GROUP]).try_json()?[0].clone();
+        let resource = site
+            .run(&["resources", "list", "--group", GROUP])
+            .try_json()?[0]
+            .clone();
         (!resource["listen"].as_str()?.is_empty()).then_some(resource)
     });
     assert_eq!(resource["name"], "acme-sql-server");
@@ -37,18 +43,24 @@ fn environment_variables_alone_publish_one_resource() {
 
     // At its next start, the agent finds its identity and does not create the resource again. Its token is no
     // longer valid by then.
-    site.run(&["tokens", "rotate", "--group", GROUP]).assert_success();
+    site.run(&["tokens", "rotate", "--group", GROUP])
+        .assert_success();
     agent.restart();
     agent.process.wait_ready();
     site.agents.push(agent);
     site.wait_for_members(1);
     // After a slow restart, the port refuses connections until the gateway's next check.
-    eventually("the port serves again", TIMEOUT, || caller::open_echo(listen).ok());
+    eventually("the port serves again", TIMEOUT, || {
+        caller::open_echo(listen).ok()
+    });
     let history = site.run_json(&["config", "history", "--group", GROUP]);
     assert_eq!(history.as_array().map(Vec::len), Some(1), "{history}");
 
     let other = site.create_resource("other", target::echo());
-    assert!(caller::open_echo(other).is_err(), "the agent connects to more than its own target");
+    assert!(
+        caller::open_echo(other).is_err(),
+        "the agent connects to more than its own target"
+    );
 }
 
 #[test]
@@ -61,7 +73,10 @@ fn container_image_needs_an_egress_choice() {
         warren_testkit::CliOutput::from(agent.envs(variables.iter().copied()).output().unwrap())
     };
     let undecided = dump(&[]);
-    assert!(undecided.code == 2 && undecided.stderr.contains("WARREN_EGRESS_ALLOW"), "{undecided:?}");
+    assert!(
+        undecided.code == 2 && undecided.stderr.contains("WARREN_EGRESS_ALLOW"),
+        "{undecided:?}"
+    );
     assert!(
         dump(&[("WARREN_EGRESS_ALLOW", "db.corp:1,10.0.0.0/8")])
             .assert_success()

@@ -18,7 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use warren_testkit::{
-    LaunchEnv, assert_holds, caller, eventually, target, uninterrupted, warren, warren_binary, warren_in,
+    LaunchEnv, assert_holds, caller, eventually, target, uninterrupted, warren, warren_binary,
+    warren_in,
 };
 
 use crate::api::console::browser_test_command;
@@ -36,8 +37,18 @@ fn demo_fails_over_without_failed_sessions_and_exits() {
     assert_eq!(report["members"], 3, "{report}");
     assert_eq!(report["sessions"]["failed_open"], 0, "{report}");
     assert!(report["sessions"]["opened"].as_u64() > Some(0), "{report}");
-    assert_eq!(report["spread"].as_object().map(|spread| spread.len()), Some(3), "{report}");
-    for key in ["leader", "revision", "first_session_after_kill_ms", "config_after_kill_ms", "returned_ms"] {
+    assert_eq!(
+        report["spread"].as_object().map(|spread| spread.len()),
+        Some(3),
+        "{report}"
+    );
+    for key in [
+        "leader",
+        "revision",
+        "first_session_after_kill_ms",
+        "config_after_kill_ms",
+        "returned_ms",
+    ] {
         assert!(!report[key].is_null(), "{key} in {report}");
     }
 }
@@ -54,14 +65,30 @@ fn demo_on_a_terminal_offers_to_keep_running_unless_a_command_is_waiting() {
         );
         let mut script = Command::new("env");
         script.args(["--default-signal=INT,HUP", "script"]);
-        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]).stdin(Stdio::piped());
-        let script = script.stdout(fs::File::create(&path).unwrap()).spawn().unwrap();
+        script
+            .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+            .stdin(Stdio::piped());
+        let script = script
+            .stdout(fs::File::create(&path).unwrap())
+            .spawn()
+            .unwrap();
         (script, move |text: &str| {
-            eventually(text, TIMEOUT, || fs::read_to_string(&path).ok().filter(|all| all.contains(text))).0
+            eventually(text, TIMEOUT, || {
+                fs::read_to_string(&path)
+                    .ok()
+                    .filter(|all| all.contains(text))
+            })
+            .0
         })
     };
-    let type_into =
-        |script: &mut Child, keys: &str| script.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
+    let type_into = |script: &mut Child, keys: &str| {
+        script
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(keys.as_bytes())
+            .unwrap()
+    };
 
     let (mut pasted, wait_for) = start("pasted");
     type_into(&mut pasted, "cargo test\n");
@@ -93,27 +120,48 @@ fn demo_survives_frozen_gateway_and_output_fits_one_screen() {
 
     let stdout = demo.read_output("stdout");
     let stderr = demo.read_output("stderr");
-    assert!(stderr.lines().any(|line| line.ends_with("...")), "no progress was shown: {stderr}");
+    assert!(
+        stderr.lines().any(|line| line.ends_with("...")),
+        "no progress was shown: {stderr}"
+    );
     assert!(stdout.contains(" reset when "), "{stdout}");
     // The CLI line contains the test's temporary directory, which can be arbitrarily long.
     let too_wide = |line: &str| line.len() > 100 && !line.contains("source ");
-    assert!(stdout.lines().count() <= 16 && !stdout.lines().any(too_wide), "{stdout}");
+    assert!(
+        stdout.lines().count() <= 16 && !stdout.lines().any(too_wide),
+        "{stdout}"
+    );
     assert_eq!(demo.stop(Signal::TERM), Some(0));
 }
 
 #[test]
 fn demo_publishes_target_and_restarts_killed_agent() {
     let (address, received) = start_counting_echo_server();
-    let mut demo = Demo::start(&["--json", "--target", &format!("localhost:{}", address.port())]);
+    let mut demo = Demo::start(&[
+        "--json",
+        "--target",
+        &format!("localhost:{}", address.port()),
+    ]);
     let report = demo.wait_for_report();
     assert_eq!(report["members"], 3, "{report}");
-    let endpoint = report["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
+    let endpoint = report["endpoints"][0]["listen"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
     let echo = || caller::round_trip(&mut caller::connect(endpoint)?, b"hello");
     echo().unwrap();
-    assert_eq!(received.load(Ordering::SeqCst), 5, "the demo sent its own data to the target");
+    assert_eq!(
+        received.load(Ordering::SeqCst),
+        5,
+        "the demo sent its own data to the target"
+    );
 
     let status = demo.run_suggested_command("CLI");
-    assert!(status.contains("agent-3") && status.contains("service"), "{status}");
+    assert!(
+        status.contains("agent-3") && status.contains("service"),
+        "{status}"
+    );
     demo.run_suggested_command("Failover");
     demo.wait_for_output("agent-1 stopped");
     eventually("a new connection fails over", TIMEOUT, || echo().ok());
@@ -127,10 +175,17 @@ fn demo_publishes_target_and_restarts_killed_agent() {
 fn demo_console_link_signs_in() {
     let mut browser = browser_test_command("demo.mjs");
     let mut demo = Demo::start(&["--json", "--target", &target::echo().to_string()]);
-    let link = demo.wait_for_report()["console_url"].as_str().unwrap().to_owned();
+    let link = demo.wait_for_report()["console_url"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     assert!(demo.read_output("stderr").contains(&link));
     let output = browser.arg(link).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     assert_eq!(demo.stop(Signal::HUP), Some(0));
 }
 
@@ -153,17 +208,35 @@ fn demo_reports_unreachable_target() {
     let code = demo.wait();
     let stderr = demo.read_output("stderr");
     assert_eq!(code, Some(4), "{stderr}");
-    assert!(stderr.contains(&format!("cannot reach {address}")) && stderr.contains("refused"), "{stderr}");
+    assert!(
+        stderr.contains(&format!("cannot reach {address}")) && stderr.contains("refused"),
+        "{stderr}"
+    );
 }
 
 #[test]
 fn demo_rejects_invalid_target() {
-    for target in ["localhost", "localhost:0", "http://localhost:80", "::1:80", ":80"] {
-        let output = warren().args(["demo", "--target", target]).output().unwrap();
+    for target in [
+        "localhost",
+        "localhost:0",
+        "http://localhost:80",
+        "::1:80",
+        ":80",
+    ] {
+        let output = warren()
+            .args(["demo", "--target", target])
+            .output()
+            .unwrap();
         assert_eq!(output.status.code(), Some(2), "{target}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("expected HOST:PORT"), "{target}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("expected HOST:PORT"),
+            "{target}"
+        );
     }
-    let output = warren().args(["demo", "--target", "localhost:80", "--sessions", "50"]).output().unwrap();
+    let output = warren()
+        .args(["demo", "--target", "localhost:80", "--sessions", "50"])
+        .output()
+        .unwrap();
     assert_eq!(output.status.code(), Some(2));
 }
 
@@ -184,7 +257,9 @@ fn demo_prints_log_of_crashed_process() {
 #[test]
 fn demo_cleans_up_when_interrupted_during_startup() {
     let mut demo = Demo::start(&[]);
-    eventually("an agent starts", TIMEOUT, || (demo.children().len() > 1).then_some(()));
+    eventually("an agent starts", TIMEOUT, || {
+        (demo.children().len() > 1).then_some(())
+    });
     assert_eq!(demo.stop(Signal::INT), Some(1));
 }
 
@@ -222,7 +297,10 @@ impl Demo {
     fn wait_for_output(&mut self, text: &str) {
         eventually(text, TIMEOUT, || {
             let output = self.read_output("stdout") + &self.read_output("stderr");
-            assert!(self.process.try_wait().unwrap().is_none(), "the demo exited: {output}");
+            assert!(
+                self.process.try_wait().unwrap().is_none(),
+                "the demo exited: {output}"
+            );
             output.contains(text).then_some(())
         });
     }
@@ -235,9 +313,16 @@ impl Demo {
     /// Runs the command that the demo suggests under `label`, and returns its output.
     fn run_suggested_command(&self, label: &str) -> String {
         let stderr = self.read_output("stderr");
-        let command = stderr.lines().find_map(|line| line.trim().strip_prefix(label)).unwrap();
+        let command = stderr
+            .lines()
+            .find_map(|line| line.trim().strip_prefix(label))
+            .unwrap();
         let output = Command::new("bash").args(["-c", command]).output().unwrap();
-        assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{command}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -246,14 +331,22 @@ impl Demo {
         let process = |path: &Path| {
             let id = path.file_name()?.to_str()?.parse().ok()?;
             let command = fs::read_to_string(path.join("cmdline")).ok()?;
-            command.contains(self.directory.path().to_str()?).then_some((id, command))
+            command
+                .contains(self.directory.path().to_str()?)
+                .then_some((id, command))
         };
-        fs::read_dir("/proc").unwrap().filter_map(|entry| process(&entry.ok()?.path())).collect()
+        fs::read_dir("/proc")
+            .unwrap()
+            .filter_map(|entry| process(&entry.ok()?.path()))
+            .collect()
     }
 
     fn child_pid(&self, name: &str) -> i32 {
-        let find =
-            || self.children().into_iter().find(|(_, command)| command.contains(&format!("/{name}.ready")));
+        let find = || {
+            self.children()
+                .into_iter()
+                .find(|(_, command)| command.contains(&format!("/{name}.ready")))
+        };
         eventually(name, TIMEOUT, find).0.0
     }
 
@@ -264,9 +357,16 @@ impl Demo {
 
     /// Waits for the exit code, and checks that no process or file is left.
     fn wait(&mut self) -> Option<i32> {
-        let (status, _) = eventually("the demo exits", TIMEOUT, || self.process.try_wait().unwrap());
+        let (status, _) = eventually("the demo exits", TIMEOUT, || {
+            self.process.try_wait().unwrap()
+        });
         assert_eq!(self.children(), []);
-        assert_eq!(fs::read_dir(self.directory.path().join("tmp")).unwrap().count(), 0);
+        assert_eq!(
+            fs::read_dir(self.directory.path().join("tmp"))
+                .unwrap()
+                .count(),
+            0
+        );
         status.code()
     }
 }

@@ -8,7 +8,8 @@ use std::{
 
 use rustix::process::Signal;
 use warren_testkit::{
-    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, faults::relay::CloseMode, http, target,
+    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, faults::relay::CloseMode,
+    http, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -16,7 +17,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a site with one agent and the given gateway drain timeout, and opens a session.
 fn site_with_session(drain_timeout: &str) -> (Site, TcpStream) {
-    let mut site = Site::builder().gateway_args(&["--drain-timeout", drain_timeout]).start();
+    let mut site = Site::builder()
+        .gateway_args(&["--drain-timeout", drain_timeout])
+        .start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
@@ -25,16 +28,26 @@ fn site_with_session(drain_timeout: &str) -> (Site, TcpStream) {
 }
 
 /// Starts a gateway with the given drain timeout and no agents, and a peer gateway that it is connected to.
-pub(crate) fn site_with_peer_gateway(postgres: &Postgres, drain_timeout: &str) -> (Site, ExtraGateway) {
+pub(crate) fn site_with_peer_gateway(
+    postgres: &Postgres,
+    drain_timeout: &str,
+) -> (Site, ExtraGateway) {
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
-    let shared =
-        ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--drain-timeout", drain_timeout];
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+        "--drain-timeout",
+        drain_timeout,
+    ];
     let mut site = Site::builder().gateway_args(&shared).start();
     let peer = ExtraGateway::start(&site, 2, &shared);
     let metrics = site.gateway.address("metrics");
     eventually("the gateways are connected", TIMEOUT, || {
-        (http::sum_samples(&http::metrics(metrics), "warren_gateway_peers", "") == 1.0).then_some(())
+        (http::sum_samples(&http::metrics(metrics), "warren_gateway_peers", "") == 1.0)
+            .then_some(())
     });
     (site, peer)
 }
@@ -44,7 +57,9 @@ pub(crate) fn terminate_without_successor(process: &Process) {
     let count = || process.log().matches("no peer can take over").count();
     let before = count();
     process.terminate();
-    eventually("the process keeps serving", TIMEOUT, || (count() > before).then_some(()));
+    eventually("the process keeps serving", TIMEOUT, || {
+        (count() > before).then_some(())
+    });
 }
 
 /// Checks that a process that got SIGTERM is still ready, and that new sessions open.
@@ -52,7 +67,10 @@ fn assert_serves(process: &mut Process, echo: SocketAddr) {
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();
     }
-    assert_eq!(http::get(process.address("metrics"), "/readyz").unwrap().0, 200);
+    assert_eq!(
+        http::get(process.address("metrics"), "/readyz").unwrap().0,
+        200
+    );
 }
 
 #[test]
@@ -69,7 +87,10 @@ fn last_agent_to_stop_accepts_sessions_until_its_last_one_ends() {
     site.add_agent("agent-1", &["--drain-timeout", "10m"]);
     let echo = site.create_resource("echo", target::echo());
     let (mut first_session, _) = caller::open_echo(echo).unwrap();
-    let second = site.add_agent("agent-2", &["--drain-timeout", "10m"]).id.clone();
+    let second = site
+        .add_agent("agent-2", &["--drain-timeout", "10m"])
+        .id
+        .clone();
     site.wait_for_members(2);
 
     // The first agent has a successor, so it drains. It is therefore no successor for the second.
@@ -103,7 +124,12 @@ fn only_agent_of_a_resource_accepts_sessions_until_its_last_one_ends() {
     assert_serves(&mut site.agents[0].process, echo);
     drop(session);
     assert!(site.agents[0].process.wait(TIMEOUT).success());
-    assert!(site.agents[0].process.log().contains("without interrupting any sessions"));
+    assert!(
+        site.agents[0]
+            .process
+            .log()
+            .contains("without interrupting any sessions")
+    );
 }
 
 #[test]
@@ -116,14 +142,21 @@ fn only_agent_of_a_resource_serves_when_its_target_recovers_during_shutdown() {
     site.wait_for_members(2);
     let target = Relay::start(target::echo());
     target.refuse_connections();
-    let echo =
-        site.create_resource_with("echo", target.address(), &["--agents", "agent-1", "--health-check", "1s"]);
-    eventually("the port closes because the target is down", RECOVERY_TIMEOUT, || {
-        caller::connect(echo).err()
-    });
+    let echo = site.create_resource_with(
+        "echo",
+        target.address(),
+        &["--agents", "agent-1", "--health-check", "1s"],
+    );
+    eventually(
+        "the port closes because the target is down",
+        RECOVERY_TIMEOUT,
+        || caller::connect(echo).err(),
+    );
     terminate_without_successor(&site.agents[0].process);
     target.heal();
-    eventually("a new session opens", RECOVERY_TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("a new session opens", RECOVERY_TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
 }
 
 #[test]
@@ -133,21 +166,27 @@ fn agent_does_not_hand_over_to_a_peer_without_a_tunnel() {
     let echo = site.create_resource("echo", target::echo());
     let (session, _) = caller::open_echo(echo).unwrap();
     let relay = Relay::start(site.listen_addr());
-    let peer_metrics = site.add_agent_through(&relay, "agent-2", &[]).process.address("metrics");
+    let peer_metrics = site
+        .add_agent_through(&relay, "agent-2", &[])
+        .process
+        .address("metrics");
     site.wait_for_members(2);
     relay.refuse_connections();
     relay.cut(CloseMode::Reset);
     eventually("the peer has no tunnel", TIMEOUT, || {
-        (http::sum_samples(&http::metrics(peer_metrics), "warren_agent_tunnels", "") == 0.0).then_some(())
+        (http::sum_samples(&http::metrics(peer_metrics), "warren_agent_tunnels", "") == 0.0)
+            .then_some(())
     });
     terminate_without_successor(&site.agents[0].process);
     assert_serves(&mut site.agents[0].process, echo);
 
     relay.heal();
     let first = site.agents[0].id.clone();
-    eventually("the agent drains once its peer is back", RECOVERY_TIMEOUT, || {
-        (site.member_status(&first) == "draining").then_some(())
-    });
+    eventually(
+        "the agent drains once its peer is back",
+        RECOVERY_TIMEOUT,
+        || (site.member_status(&first) == "draining").then_some(()),
+    );
     drop(session);
     assert!(site.agents[0].process.wait(TIMEOUT).success());
 }
@@ -160,8 +199,11 @@ fn gateway_does_not_hand_over_to_a_peer_that_is_stopping() {
     site.add_agent("agent-1", &["--gateway", &peer.url]);
     let echo = site.create_resource("echo", target::echo());
     let endpoints = [echo, SocketAddr::from(([127, 0, 0, 2], echo.port()))];
-    let _sessions = endpoints
-        .map(|endpoint| eventually("the gateway serves", TIMEOUT, || caller::open_echo(endpoint).ok()));
+    let _sessions = endpoints.map(|endpoint| {
+        eventually("the gateway serves", TIMEOUT, || {
+            caller::open_echo(endpoint).ok()
+        })
+    });
 
     // Both signals are pending before either gateway can tell the other.
     let gateways = [&site.gateway, &peer.process];
@@ -169,9 +211,13 @@ fn gateway_does_not_hand_over_to_a_peer_that_is_stopping() {
         gateways.iter().for_each(|gateway| gateway.signal(signal));
     }
     let (last, _) = eventually("one gateway keeps serving", TIMEOUT, || {
-        gateways.iter().position(|gateway| gateway.log().contains("no peer can take over"))
+        gateways
+            .iter()
+            .position(|gateway| gateway.log().contains("no peer can take over"))
     });
-    eventually("a new session opens", TIMEOUT, || caller::open_echo(endpoints[last]).ok());
+    eventually("a new session opens", TIMEOUT, || {
+        caller::open_echo(endpoints[last]).ok()
+    });
 }
 
 #[test]
@@ -188,7 +234,10 @@ fn draining_gateway_finishes_sessions_and_rejects_new_ones() {
         caller::open_echo(echo).is_err().then_some(())
     });
     assert_eq!(http::get(metrics, "/readyz").unwrap().0, 503);
-    assert!(!site.gateway.log().contains("waiting for load balancers"), "nothing has probed it");
+    assert!(
+        !site.gateway.log().contains("waiting for load balancers"),
+        "nothing has probed it"
+    );
     assert_gateway_exits_after_session(&mut site, session);
 }
 
@@ -202,7 +251,9 @@ fn probed_gateway_fails_readiness_before_it_closes_its_ports() {
     let metrics = site.gateway.address("metrics");
     assert_eq!(http::get(metrics, "/readyz").unwrap().0, 200);
     site.gateway.terminate();
-    eventually("it is not ready", TIMEOUT, || (http::get(metrics, "/readyz").ok()?.0 == 503).then_some(()));
+    eventually("it is not ready", TIMEOUT, || {
+        (http::get(metrics, "/readyz").ok()?.0 == 503).then_some(())
+    });
     caller::open_echo(echo).unwrap();
 
     site.gateway.terminate();
@@ -215,14 +266,24 @@ fn assert_gateway_exits_after_session(site: &mut Site, mut session: TcpStream) {
     for _ in 0..20 {
         caller::round_trip(&mut session, b"to the end").unwrap();
     }
-    assert!(site.gateway.exit_status().is_none(), "it waits for its sessions");
+    assert!(
+        site.gateway.exit_status().is_none(),
+        "it waits for its sessions"
+    );
     drop(session);
     let status = site.gateway.wait(Duration::from_secs(10));
     assert_eq!(status.code(), Some(0), "{}", site.gateway.log());
-    assert!(site.agents[0].process.exit_status().is_none(), "an agent outlives its gateway");
+    assert!(
+        site.agents[0].process.exit_status().is_none(),
+        "an agent outlives its gateway"
+    );
     site.restart_gateway();
     site.wait_for_members(1);
-    eventually("the same port serves again", Duration::from_secs(10), || caller::open_echo(echo).ok());
+    eventually(
+        "the same port serves again",
+        Duration::from_secs(10),
+        || caller::open_echo(echo).ok(),
+    );
 }
 
 #[test]
@@ -233,10 +294,19 @@ fn drain_timeout_terminates_remaining_sessions() {
     site.gateway.terminate();
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     let elapsed = start.elapsed();
-    assert!(elapsed >= Duration::from_secs(1), "not before the deadline: {elapsed:?}");
+    assert!(
+        elapsed >= Duration::from_secs(1),
+        "not before the deadline: {elapsed:?}"
+    );
     let status = site.gateway.wait(Duration::from_secs(10));
     assert_eq!(status.code(), Some(0), "{}", site.gateway.log());
-    assert!(site.gateway.log().contains("terminating remaining sessions"), "{}", site.gateway.log());
+    assert!(
+        site.gateway
+            .log()
+            .contains("terminating remaining sessions"),
+        "{}",
+        site.gateway.log()
+    );
 }
 
 #[test]

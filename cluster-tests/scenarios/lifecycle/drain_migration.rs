@@ -31,8 +31,12 @@ fn wait_for_progress(interactive: &InteractiveLoad) {
 
 #[test]
 fn sessions_survive_tunnel_reset_during_shutdown_of_the_only_gateway() {
-    let (site, relay) = Site::builder().gateway_args(&["--drain-timeout", "2m"]).start_behind_relay(2, "");
-    reset_tunnel_during_gateway_shutdown(site, &relay, |site, _| terminate_without_successor(&site.gateway));
+    let (site, relay) = Site::builder()
+        .gateway_args(&["--drain-timeout", "2m"])
+        .start_behind_relay(2, "");
+    reset_tunnel_during_gateway_shutdown(site, &relay, |site, _| {
+        terminate_without_successor(&site.gateway)
+    });
 }
 
 #[test]
@@ -45,12 +49,18 @@ fn sessions_survive_tunnel_reset_during_gateway_drain() {
     site.wait_for_tunnels(&relay, 2);
     reset_tunnel_during_gateway_shutdown(site, &relay, |site, echo| {
         site.gateway.terminate();
-        eventually("new sessions are rejected", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
+        eventually("new sessions are rejected", TIMEOUT, || {
+            caller::open_echo(echo).is_err().then_some(())
+        });
     });
 }
 
 /// `terminate` starts the shutdown, and gets the address of an echo resource.
-fn reset_tunnel_during_gateway_shutdown(mut site: Site, relay: &Relay, terminate: fn(&Site, SocketAddr)) {
+fn reset_tunnel_during_gateway_shutdown(
+    mut site: Site,
+    relay: &Relay,
+    terminate: fn(&Site, SocketAddr),
+) {
     let seed = load::seed_from_env(1);
     let answers = site.create_resource("answers", InteractiveTarget::new().address);
     let echo = site.create_resource("echo", target::echo());
@@ -60,15 +70,29 @@ fn reset_tunnel_during_gateway_shutdown(mut site: Site, relay: &Relay, terminate
     wait_for_progress(&interactive);
     tunnels[0].cut(CloseMode::Reset);
     wait_for_progress(&interactive);
-    assert!(site.gateway.exit_status().is_none(), "it waits for its sessions");
+    assert!(
+        site.gateway.exit_status().is_none(),
+        "it waits for its sessions"
+    );
     let summary = interactive.finish();
-    assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
-    assert_eq!(site.gateway.wait(TIMEOUT).code(), Some(0), "{}", site.gateway.log());
+    assert!(
+        summary.failures.is_empty(),
+        "SEED={seed}: {:?}",
+        summary.failures
+    );
+    assert_eq!(
+        site.gateway.wait(TIMEOUT).code(),
+        Some(0),
+        "{}",
+        site.gateway.log()
+    );
 }
 
 #[test]
 fn detached_session_is_reset_when_gateway_stops() {
-    let mut site = Site::builder().gateway_args(&["--drain-timeout", "3s"]).start();
+    let mut site = Site::builder()
+        .gateway_args(&["--drain-timeout", "3s"])
+        .start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
@@ -82,7 +106,10 @@ fn detached_session_is_reset_when_gateway_stops() {
     caller::expect_reset(session, TIMEOUT);
     assert_eq!(site.gateway.wait(TIMEOUT).code(), Some(0));
     let log = site.gateway.log();
-    assert!(log.contains("drain timed out, terminating remaining sessions sessions=1"), "{log}");
+    assert!(
+        log.contains("drain timed out, terminating remaining sessions sessions=1"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -97,7 +124,10 @@ fn detached_session_is_reset_when_agent_stops() {
     relay.cut(CloseMode::Reset);
     let agent = &mut site.agents[0].process;
     eventually("it has no tunnel", TIMEOUT, || {
-        agent.log().contains("tunnel down, reconnecting").then_some(())
+        agent
+            .log()
+            .contains("tunnel down, reconnecting")
+            .then_some(())
     });
     agent.terminate();
     caller::expect_reset(at_target, TIMEOUT);
@@ -129,9 +159,16 @@ fn sessions_survive_tunnel_reset_during_agent_drain() {
         !site.sessions_per_member("echo").contains_key(&drained),
         "new sessions avoid the draining agent"
     );
-    assert!(site.agents[0].process.exit_status().is_none(), "it waits for its sessions");
+    assert!(
+        site.agents[0].process.exit_status().is_none(),
+        "it waits for its sessions"
+    );
     let summary = interactive.finish();
-    assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
+    assert!(
+        summary.failures.is_empty(),
+        "SEED={seed}: {:?}",
+        summary.failures
+    );
     let agent = &mut site.agents[0].process;
     assert_eq!(agent.wait(TIMEOUT).code(), Some(0), "{}", agent.log());
 }

@@ -19,8 +19,14 @@ use warren_testkit::{
 
 /// Shell scripts that replace system commands, by name. `FAKE_ROOT` is the fake machine's root directory.
 const FAKE_COMMANDS: [(&str, &str); 5] = [
-    ("id", "case $1 in -u) exec /usr/bin/id -u;; -g) exec /usr/bin/id -g;; esac"),
-    ("systemd-sysusers", r#"echo "systemd-sysusers $*" >>"$FAKE_ROOT/told""#),
+    (
+        "id",
+        "case $1 in -u) exec /usr/bin/id -u;; -g) exec /usr/bin/id -g;; esac",
+    ),
+    (
+        "systemd-sysusers",
+        r#"echo "systemd-sysusers $*" >>"$FAKE_ROOT/told""#,
+    ),
     ("userdel", r#"echo "userdel $*" >>"$FAKE_ROOT/told""#),
     ("journalctl", r#"tail -n 12 "$FAKE_ROOT/log""#),
     ("systemctl", SYSTEMCTL),
@@ -71,7 +77,12 @@ impl<'a> FakeMachine<'a> {
         for (name, script) in FAKE_COMMANDS {
             // If this process wrote the file, another test's child could inherit it and cause `ETXTBSY`.
             let mut write = Command::new("sh");
-            write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#, "sh", script]);
+            write.args([
+                "-c",
+                r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#,
+                "sh",
+                script,
+            ]);
             assert!(write.arg(commands.join(name)).status().unwrap().success());
         }
         let path = format!("{}:{}", commands.display(), std::env::var("PATH").unwrap());
@@ -81,9 +92,14 @@ impl<'a> FakeMachine<'a> {
     /// Runs `warren agent VERB ARGS` against the fake machine.
     fn run_agent_command(&self, verb: &str, args: &[&str]) -> CliOutput {
         let root = self.root.to_str().unwrap();
-        let egress: &[&str] = if args.contains(&"--gateway") { &["--egress-allow", "*"] } else { &[] };
+        let egress: &[&str] = if args.contains(&"--gateway") {
+            &["--egress-allow", "*"]
+        } else {
+            &[]
+        };
         let full_args = [&["agent", verb, "--root", root], args, egress].concat();
-        self.site.run_with_env(&full_args, &[("PATH", &self.path), ("FAKE_ROOT", root)])
+        self.site
+            .run_with_env(&full_args, &[("PATH", &self.path), ("FAKE_ROOT", root)])
     }
 
     fn resolve(&self, path: &str) -> PathBuf {
@@ -105,7 +121,10 @@ impl<'a> FakeMachine<'a> {
 impl Drop for FakeMachine<'_> {
     fn drop(&mut self) {
         let systemctl = self.site.path("commands").join("systemctl");
-        let _ = Command::new(systemctl).arg("stop").env("FAKE_ROOT", &self.root).status();
+        let _ = Command::new(systemctl)
+            .arg("stop")
+            .env("FAKE_ROOT", &self.root)
+            .status();
     }
 }
 
@@ -116,21 +135,38 @@ fn install_joins_group_and_uninstall_leaves_it() {
     let token = site.create_token(&[]);
     let url = site.url();
     let any = format!("{}:0", site.listen_addr().ip());
-    let flags = ["--gateway", &url, "--name", "installed", "--peer-listen", &any];
+    let flags = [
+        "--gateway",
+        &url,
+        "--name",
+        "installed",
+        "--peer-listen",
+        &any,
+    ];
 
     // A dry run first. It must change nothing.
     let dry = machine
-        .run_agent_command("install", &[&flags[..], &["--token", &token, "--dry-run"]].concat())
+        .run_agent_command(
+            "install",
+            &[&flags[..], &["--token", &token, "--dry-run"]].concat(),
+        )
         .assert_success();
-    assert!(dry.stdout.contains("NoNewPrivileges=yes") && !dry.stdout.contains(&token), "{dry:?}");
+    assert!(
+        dry.stdout.contains("NoNewPrivileges=yes") && !dry.stdout.contains(&token),
+        "{dry:?}"
+    );
     assert!(!machine.resolve("etc").exists());
 
-    let installed =
-        machine.run_agent_command("install", &[&flags[..], &["--token", &token]].concat()).assert_success();
+    let installed = machine
+        .run_agent_command("install", &[&flags[..], &["--token", &token]].concat())
+        .assert_success();
     let view = installed.try_json().unwrap();
     let id = view["agent"].as_str().unwrap();
     site.wait_for_members(3);
-    assert_eq!((&view["ready"], site.member(id)["name"].as_str()), (&Value::Bool(true), Some("installed")));
+    assert_eq!(
+        (&view["ready"], site.member(id)["name"].as_str()),
+        (&Value::Bool(true), Some("installed"))
+    );
     assert_eq!(
         machine.take_system_commands(),
         [
@@ -140,13 +176,20 @@ fn install_joins_group_and_uninstall_leaves_it() {
             "systemctl restart warren-agent.service",
         ]
     );
-    let unit = fs::read_to_string(machine.resolve("etc/systemd/system/warren-agent.service")).unwrap();
+    let unit =
+        fs::read_to_string(machine.resolve("etc/systemd/system/warren-agent.service")).unwrap();
     let settings = fs::read_to_string(machine.resolve("etc/warren/agent.yaml")).unwrap();
     assert!(
-        settings.contains("@/etc/warren/agent.token") && settings.contains("/etc/warren/agent.ca.pem"),
+        settings.contains("@/etc/warren/agent.token")
+            && settings.contains("/etc/warren/agent.ca.pem"),
         "{settings}"
     );
-    for text in [&unit, &settings, &installed.stderr, &fs::read_to_string(machine.resolve("log")).unwrap()] {
+    for text in [
+        &unit,
+        &settings,
+        &installed.stderr,
+        &fs::read_to_string(machine.resolve("log")).unwrap(),
+    ] {
         assert!(!text.contains(&token), "the token in {text}");
     }
     assert!(
@@ -154,39 +197,67 @@ fn install_joins_group_and_uninstall_leaves_it() {
         "the token file is deleted after enrollment"
     );
     assert_eq!(
-        (machine.file_mode("etc/warren/agent.yaml"), machine.file_mode("usr/local/bin/warren")),
+        (
+            machine.file_mode("etc/warren/agent.yaml"),
+            machine.file_mode("usr/local/bin/warren")
+        ),
         (0o640, 0o755)
     );
 
     // A repeated installation changes nothing.
     let again = machine.run_agent_command("install", &[]).assert_success();
-    assert_eq!(again.try_json().unwrap()["changes"], Value::Array(Vec::new()), "{again:?}");
+    assert_eq!(
+        again.try_json().unwrap()["changes"],
+        Value::Array(Vec::new()),
+        "{again:?}"
+    );
     assert!(machine.take_system_commands().is_empty());
 
     // A config file that is newer than the process, as after a manual edit, causes a reload.
-    let file = fs::File::options().append(true).open(machine.resolve("etc/warren/agent.yaml")).unwrap();
+    let file = fs::File::options()
+        .append(true)
+        .open(machine.resolve("etc/warren/agent.yaml"))
+        .unwrap();
     file.set_modified(SystemTime::now()).unwrap();
     machine.run_agent_command("install", &[]).assert_success();
-    assert_eq!(machine.take_system_commands(), ["systemctl reload warren-agent.service"]);
+    assert_eq!(
+        machine.take_system_commands(),
+        ["systemctl reload warren-agent.service"]
+    );
 
     let refused = machine.run_agent_command("install", &["--name", "other"]);
     assert_eq!(refused.code, 3, "{refused:?}");
-    assert!(refused.stderr.contains("name: installed -> other"), "{refused:?}");
-    let forced = machine.run_agent_command("install", &["--name", "other", "--force"]).assert_success();
-    assert_eq!(forced.try_json().unwrap()["agent"], id, "the identity stays");
-    assert_eq!(machine.take_system_commands(), ["systemctl reload warren-agent.service"]);
+    assert!(
+        refused.stderr.contains("name: installed -> other"),
+        "{refused:?}"
+    );
+    let forced = machine
+        .run_agent_command("install", &["--name", "other", "--force"])
+        .assert_success();
+    assert_eq!(
+        forced.try_json().unwrap()["agent"],
+        id,
+        "the identity stays"
+    );
+    assert_eq!(
+        machine.take_system_commands(),
+        ["systemctl reload warren-agent.service"]
+    );
 
     // A reinstalled agent keeps its identity.
     let uninstalled = machine.run_agent_command("uninstall", &[]).assert_success();
     assert!(
-        uninstalled.try_json().unwrap()["left"] == false && machine.resolve("etc/warren/agent.yaml").exists(),
+        uninstalled.try_json().unwrap()["left"] == false
+            && machine.resolve("etc/warren/agent.yaml").exists(),
         "{uninstalled:?}"
     );
     let reinstalled = machine.run_agent_command("install", &[]).assert_success();
     assert_eq!(reinstalled.try_json().unwrap()["agent"], id);
     site.wait_for_members(3);
 
-    machine.run_agent_command("uninstall", &["--leave", "--purge"]).assert_success();
+    machine
+        .run_agent_command("uninstall", &["--leave", "--purge"])
+        .assert_success();
     let revoked = site.run_json(&["agents", "show", id]);
     assert_eq!(revoked["status"], "revoked", "{revoked}");
     site.wait_for_members(2);
@@ -199,7 +270,10 @@ fn install_joins_group_and_uninstall_leaves_it() {
     ] {
         assert!(!machine.resolve(removed).exists(), "{removed}");
     }
-    assert_eq!(machine.take_system_commands().last().unwrap(), "userdel warren");
+    assert_eq!(
+        machine.take_system_commands().last().unwrap(),
+        "userdel warren"
+    );
 }
 
 #[test]
@@ -211,18 +285,37 @@ fn second_install_command_destroys_neither_the_site_key_nor_the_identity() {
     let any = format!("{}:0", site.listen_addr().ip());
     let install = |group: &str, key: &str, extra: &[&str]| {
         let token = site.create_token_for(group, &[]);
-        let flags = ["--gateway", &url, "--peer-listen", &any, "--token", &token, "--site-key", key];
+        let flags = [
+            "--gateway",
+            &url,
+            "--peer-listen",
+            &any,
+            "--token",
+            &token,
+            "--site-key",
+            key,
+        ];
         machine.run_agent_command("install", &[&flags[..], extra].concat())
     };
     let read = |path: &Path| fs::read_to_string(path).unwrap().trim().to_owned();
     let backups_of = |name: &str| -> Vec<String> {
-        let dirs = fs::read_dir(machine.resolve("var/backups/warren")).into_iter().flatten();
+        let dirs = fs::read_dir(machine.resolve("var/backups/warren"))
+            .into_iter()
+            .flatten();
         let mut dirs: Vec<_> = dirs.map(|dir| dir.unwrap().path()).collect();
         dirs.sort();
-        assert!(dirs.iter().all(|dir| fs::metadata(dir).unwrap().mode() & 0o777 == 0o700));
-        dirs.iter().map(|dir| dir.join(name)).filter(|path| path.exists()).map(|path| read(&path)).collect()
+        assert!(
+            dirs.iter()
+                .all(|dir| fs::metadata(dir).unwrap().mode() & 0o777 == 0o700)
+        );
+        dirs.iter()
+            .map(|dir| dir.join(name))
+            .filter(|path| path.exists())
+            .map(|path| read(&path))
+            .collect()
     };
-    let [production_key, staging_key] = [(); 2].map(|()| warren_identity::SiteKey::generate().to_string());
+    let [production_key, staging_key] =
+        [(); 2].map(|()| warren_identity::SiteKey::generate().to_string());
     install("site", &production_key, &[]).assert_success();
     let key_file = machine.resolve("etc/warren/agent.site-key");
     let identity = read(&machine.resolve("var/lib/warren/agent/agent.key"));
@@ -231,13 +324,26 @@ fn second_install_command_destroys_neither_the_site_key_nor_the_identity() {
     for (group, key, extra, reason) in [
         ("staging", &staging_key, &[][..], "the token is for group"),
         ("staging", &production_key, &[], "the token is for group"),
-        ("staging", &staging_key, &["--force"], "the token is for group"),
-        ("staging", &staging_key, &["--re-enroll"], "a different site key"),
+        (
+            "staging",
+            &staging_key,
+            &["--force"],
+            "the token is for group",
+        ),
+        (
+            "staging",
+            &staging_key,
+            &["--re-enroll"],
+            "a different site key",
+        ),
         ("site", &staging_key, &[], "a different site key"),
     ] {
         let refused = install(group, key, extra);
         assert_eq!(refused.code, 3, "{refused:?}");
-        assert!(refused.stderr.contains(reason) && refused.stderr.contains("--instance"), "{refused:?}");
+        assert!(
+            refused.stderr.contains(reason) && refused.stderr.contains("--instance"),
+            "{refused:?}"
+        );
         assert_eq!(read(&key_file), production_key);
     }
     assert!(machine.take_system_commands().is_empty());
@@ -246,7 +352,9 @@ fn second_install_command_destroys_neither_the_site_key_nor_the_identity() {
     assert_eq!(replaced.try_json().unwrap()["group"], "staging");
     assert_eq!(read(&key_file), staging_key);
     assert_eq!(backups_of("agent/agent.key"), [identity]);
-    machine.run_agent_command("uninstall", &["--purge"]).assert_success();
+    machine
+        .run_agent_command("uninstall", &["--purge"])
+        .assert_success();
     assert_eq!(backups_of("agent.site-key"), [production_key, staging_key]);
     assert_eq!(backups_of("agent/agent.key").len(), 2);
 }
@@ -257,8 +365,17 @@ fn export_never_overwrites_a_file() {
     let data = site.path("gateway/data");
     let key = site.site_key();
     let before = fs::read(&key).unwrap();
-    let refused = site.run(&["gateway", "--data-dir", data.to_str().unwrap(), "--export", &key]);
-    assert!(refused.code == 3 && refused.stderr.contains("already exists"), "{refused:?}");
+    let refused = site.run(&[
+        "gateway",
+        "--data-dir",
+        data.to_str().unwrap(),
+        "--export",
+        &key,
+    ]);
+    assert!(
+        refused.code == 3 && refused.stderr.contains("already exists"),
+        "{refused:?}"
+    );
     assert_eq!(fs::read(&key).unwrap(), before);
 }
 
@@ -267,27 +384,51 @@ fn failed_install_prints_agent_log_and_can_be_repaired() {
     let site = Site::builder().start();
     let machine = FakeMachine::new(&site);
     let any = format!("{}:0", site.listen_addr().ip());
-    let line = ["--gateway", &site.url(), "--peer-listen", &any, "--token", "not-a-token"];
+    let line = [
+        "--gateway",
+        &site.url(),
+        "--peer-listen",
+        &any,
+        "--token",
+        "not-a-token",
+    ];
     let refused = machine.run_agent_command("install", &line);
     // The script does not pass on the agent's exit code.
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(
-        refused.stderr.contains("exited and will not be restarted") && refused.stderr.contains("malformed"),
+        refused.stderr.contains("exited and will not be restarted")
+            && refused.stderr.contains("malformed"),
         "{refused:?}"
     );
     assert_eq!(
-        (machine.file_mode("etc/warren/agent.token"), machine.file_mode("etc/warren")),
+        (
+            machine.file_mode("etc/warren/agent.token"),
+            machine.file_mode("etc/warren")
+        ),
         (0o600, 0o755)
     );
 
     // A valid token repairs the installation. The group's only agent cannot leave, so it keeps running.
     let token = site.create_token(&[]);
-    let id = machine.run_agent_command("install", &["--token", &token]).assert_success().try_json().unwrap()
-        ["agent"]
+    let id = machine
+        .run_agent_command("install", &["--token", &token])
+        .assert_success()
+        .try_json()
+        .unwrap()["agent"]
         .clone();
     let rejected = machine.run_agent_command("uninstall", &["--leave"]);
-    assert!(rejected.code == 3 && rejected.stderr.contains("could not leave its group"), "{rejected:?}");
-    assert_eq!(machine.run_agent_command("install", &[]).assert_success().try_json().unwrap()["agent"], id);
+    assert!(
+        rejected.code == 3 && rejected.stderr.contains("could not leave its group"),
+        "{rejected:?}"
+    );
+    assert_eq!(
+        machine
+            .run_agent_command("install", &[])
+            .assert_success()
+            .try_json()
+            .unwrap()["agent"],
+        id
+    );
 }
 
 #[test]
@@ -295,10 +436,23 @@ fn install_needs_an_egress_choice() {
     let root = tempfile::tempdir().unwrap();
     fs::create_dir_all(root.path().join("run/systemd/system")).unwrap();
     let mut command = warren();
-    command.args(["agent", "install", "--token", "t", "--gateway", "https://g", "--root"]).arg(root.path());
+    command
+        .args([
+            "agent",
+            "install",
+            "--token",
+            "t",
+            "--gateway",
+            "https://g",
+            "--root",
+        ])
+        .arg(root.path());
     command.env("PATH", root.path());
     let undecided = CliOutput::from(command.output().unwrap());
-    assert!(undecided.code == 2 && undecided.stderr.contains("--egress-allow"), "{undecided:?}");
+    assert!(
+        undecided.code == 2 && undecided.stderr.contains("--egress-allow"),
+        "{undecided:?}"
+    );
     assert!(!root.path().join("etc").exists());
 }
 
@@ -306,9 +460,22 @@ fn install_needs_an_egress_choice() {
 fn install_without_systemd_changes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let mut command = warren();
-    command.args(["agent", "install", "--gateway", "https://g", "--token", "t", "--root"]).arg(root.path());
+    command
+        .args([
+            "agent",
+            "install",
+            "--gateway",
+            "https://g",
+            "--token",
+            "t",
+            "--root",
+        ])
+        .arg(root.path());
     let answer = CliOutput::from(command.output().unwrap());
-    assert!(answer.code == 4 && answer.stderr.contains("systemd is not running"), "{answer:?}");
+    assert!(
+        answer.code == 4 && answer.stderr.contains("systemd is not running"),
+        "{answer:?}"
+    );
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
 }
 
@@ -329,16 +496,29 @@ fn launchd_job_is_valid_plist() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    python.stdin.take().unwrap().write_all(plist.as_bytes()).unwrap();
+    python
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(plist.as_bytes())
+        .unwrap();
     let read = python.wait_with_output().unwrap();
     assert!(read.status.success(), "{plist}");
     let job: Value = serde_json::from_slice(&read.stdout).unwrap();
     assert_eq!(job["Label"], "warren.agent");
     assert_eq!(
         job["ProgramArguments"],
-        serde_json::json!(["/usr/local/bin/warren", "agent", "--config", "/etc/warren/agent.yaml"])
+        serde_json::json!([
+            "/usr/local/bin/warren",
+            "agent",
+            "--config",
+            "/etc/warren/agent.yaml"
+        ])
     );
-    assert_eq!((&job["KeepAlive"], &job["Umask"]), (&Value::Bool(true), &Value::from(0o077)));
+    assert_eq!(
+        (&job["KeepAlive"], &job["Umask"]),
+        (&Value::Bool(true), &Value::from(0o077))
+    );
 }
 
 fn launchd_dry_run_output(root: &Path) -> String {
@@ -355,5 +535,7 @@ fn launchd_dry_run_output(root: &Path) -> String {
         "--dry-run",
         "--root",
     ]);
-    CliOutput::from(command.arg(root).output().unwrap()).assert_success().stdout
+    CliOutput::from(command.arg(root).output().unwrap())
+        .assert_success()
+        .stdout
 }

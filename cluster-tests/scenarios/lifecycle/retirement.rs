@@ -8,8 +8,8 @@ use std::{
 };
 
 use warren_testkit::{
-    ExtraGateway, GROUP, LaunchEnv, MariaDb, Postgres, Process, Site, eventually, http, mysql_client,
-    servers::http_app,
+    ExtraGateway, GROUP, LaunchEnv, MariaDb, Postgres, Process, Site, eventually, http,
+    mysql_client, servers::http_app,
 };
 
 use super::hot_restart::upgrade;
@@ -34,8 +34,14 @@ impl SqlShell {
     /// Starts the client and waits until it has logged in.
     fn start(mut command: Command) -> Self {
         let (output, writer) = pipe().unwrap();
-        command.stdin(Stdio::piped()).stdout(writer.try_clone().unwrap()).stderr(writer);
-        let mut shell = Self { process: command.spawn().unwrap(), output: BufReader::new(output) };
+        command
+            .stdin(Stdio::piped())
+            .stdout(writer.try_clone().unwrap())
+            .stderr(writer);
+        let mut shell = Self {
+            process: command.spawn().unwrap(),
+            output: BufReader::new(output),
+        };
         drop(command);
         assert_eq!(shell.run("SELECT 1"), "1");
         shell
@@ -43,16 +49,30 @@ impl SqlShell {
 
     fn psql(fixture: &PostgresFixture, address: SocketAddr) -> Self {
         let mut psql = Command::new(fixture.database.tool_path("psql"));
-        psql.env("PGPASSWORD", &fixture.token).args(["-X", "-At", "-v", "VERBOSITY=verbose"]);
-        psql.arg(format!("host={} port={} user=etl", address.ip(), address.port()));
+        psql.env("PGPASSWORD", &fixture.token)
+            .args(["-X", "-At", "-v", "VERBOSITY=verbose"]);
+        psql.arg(format!(
+            "host={} port={} user=etl",
+            address.ip(),
+            address.port()
+        ));
         Self::start(psql)
     }
 
     fn mysql(fixture: &MysqlFixture, address: SocketAddr, extra: &[&str]) -> Self {
         let password = format!("--password={}", fixture.token);
         let port = format!("--port={}", address.port());
-        let options = ["--host=127.0.0.1", &port, "-u", "etl", &password, "--unbuffered"];
-        Self::start(mysql_client(&[&options[..], &["--skip-reconnect"], extra].concat()))
+        let options = [
+            "--host=127.0.0.1",
+            &port,
+            "-u",
+            "etl",
+            &password,
+            "--unbuffered",
+        ];
+        Self::start(mysql_client(
+            &[&options[..], &["--skip-reconnect"], extra].concat(),
+        ))
     }
 
     /// Runs statements that print one line, and returns it.
@@ -61,7 +81,11 @@ impl SqlShell {
         let mut line = String::new();
         while line.is_empty() || line.contains("[Warning]") {
             line.clear();
-            assert_ne!(self.output.read_line(&mut line).unwrap(), 0, "the client has exited");
+            assert_ne!(
+                self.output.read_line(&mut line).unwrap(),
+                0,
+                "the client has exited"
+            );
         }
         line.trim().to_owned()
     }
@@ -84,10 +108,18 @@ impl Drop for SqlShell {
 
 /// Starts two gateways and two agents. The agents know only the first gateway.
 fn start_two_gateways() -> (PostgresFixture, ExtraGateway) {
-    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+    let database = Postgres::start(&[
+        "listen_addresses=127.0.0.1",
+        "password_encryption=scram-sha-256",
+    ]);
     let store = database.create_database("warren");
     let key = database.data_dir().with_file_name("operator.key");
-    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+    ];
     let fixture = PostgresFixture::with_gateway_args(
         &shared,
         "127.0.0.1",
@@ -106,7 +138,9 @@ fn start_two_gateways() -> (PostgresFixture, ExtraGateway) {
 fn open_on_first_agent(fixture: &PostgresFixture, address: SocketAddr) -> SqlShell {
     let open = || {
         let shell = SqlShell::psql(fixture, address);
-        let elsewhere = fixture.site.run_json(&["sessions", "list", "--agent", "agent-1"]);
+        let elsewhere = fixture
+            .site
+            .run_json(&["sessions", "list", "--agent", "agent-1"]);
         elsewhere.as_array().unwrap().is_empty().then_some(shell)
     };
     eventually("the session is on the first agent", TIMEOUT, open).0
@@ -114,11 +148,17 @@ fn open_on_first_agent(fixture: &PostgresFixture, address: SocketAddr) -> SqlShe
 
 fn count_retired(gateway: &mut Process) -> usize {
     let metrics = http::metrics(gateway.address("metrics"));
-    http::sum_samples(&metrics, "warren_gateway_sessions_total", "result=\"retired\"") as usize
+    http::sum_samples(
+        &metrics,
+        "warren_gateway_sessions_total",
+        "result=\"retired\"",
+    ) as usize
 }
 
 fn wait_for_retired(gateway: &mut Process, count: usize) {
-    eventually("the sessions are retired", TIMEOUT, || (count_retired(gateway) == count).then_some(()));
+    eventually("the sessions are retired", TIMEOUT, || {
+        (count_retired(gateway) == count).then_some(())
+    });
 }
 
 #[track_caller]
@@ -130,11 +170,15 @@ fn assert_contains(text: &str, part: &str) {
 #[ignore = "needs PostgreSQL"]
 fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
     let (mut fixture, mut second) = start_two_gateways();
-    fixture.site.run_json(&["resources", "update", "shop", "--agents", "agent-0"]);
+    fixture
+        .site
+        .run_json(&["resources", "update", "shop", "--agents", "agent-0"]);
     let address = address_at_gateway(2, fixture.address);
     let idle = open_on_first_agent(&fixture, address);
     let mut busy = open_on_first_agent(&fixture, address);
-    fixture.site.run_json(&["resources", "update", "shop", "--agents", "agent-0,agent-1"]);
+    fixture
+        .site
+        .run_json(&["resources", "update", "shop", "--agents", "agent-0,agent-1"]);
     assert_eq!(busy.run("BEGIN"), "BEGIN");
 
     fixture.site.agents[0].process.terminate();
@@ -155,17 +199,33 @@ fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
 #[test]
 #[ignore = "needs MariaDB"]
 fn agent_drain_and_connect_shutdown_close_idle_mysql_and_http_connections() {
-    let mut fixture =
-        MysqlFixture::with_site(Site::builder().start(), MariaDb::start(), &[PASSWORD; 2], "1s");
-    fixture.database.sql("CREATE TABLE shop.kept (n INT) ENGINE=InnoDB");
-    fixture.site.run_json(&["resources", "update", "shop", "--policy", "active_standby"]);
+    let mut fixture = MysqlFixture::with_site(
+        Site::builder().start(),
+        MariaDb::start(),
+        &[PASSWORD; 2],
+        "1s",
+    );
+    fixture
+        .database
+        .sql("CREATE TABLE shop.kept (n INT) ENGINE=InnoDB");
+    fixture
+        .site
+        .run_json(&["resources", "update", "shop", "--policy", "active_standby"]);
     let ca = format!("--ssl-ca={}", fixture.site.ca_path());
     let mut busy = SqlShell::mysql(&fixture, fixture.address, &[&ca]);
-    let agent = fixture.site.sessions("shop")[0]["agent_name"].as_str().unwrap().to_owned();
+    let agent = fixture.site.sessions("shop")[0]["agent_name"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let idle = SqlShell::mysql(&fixture, fixture.address, &[&ca]);
-    assert_eq!(busy.run("BEGIN; INSERT INTO kept VALUES (7); SELECT 1"), "1");
+    assert_eq!(
+        busy.run("BEGIN; INSERT INTO kept VALUES (7); SELECT 1"),
+        "1"
+    );
 
-    fixture.site.run_json(&["agents", "drain", &agent, "--force"]);
+    fixture
+        .site
+        .run_json(&["agents", "drain", &agent, "--force"]);
     wait_for_retired(&mut fixture.site.gateway, 1);
     assert_contains(&idle.finish(), "ERROR 1053 (08S01)");
     assert_eq!(busy.run("SELECT n FROM kept"), "7");
@@ -173,14 +233,27 @@ fn agent_drain_and_connect_shutdown_close_idle_mysql_and_http_connections() {
     wait_for_retired(&mut fixture.site.gateway, 2);
     assert_eq!(fixture.database.sql("SELECT n FROM shop.kept").trim(), "7");
 
-    fixture.site.create_resource_with("web", http_app::mirror(), &["--http", "on"]);
-    let created = fixture.site.run_json(&["callers", "create", "app", "--allow", "site/*"]);
-    let ports = ["site/shop", "site/web", "--listen", "127.0.0.1:0", "--listen", "127.0.0.1:0"];
+    fixture
+        .site
+        .create_resource_with("web", http_app::mirror(), &["--http", "on"]);
+    let created = fixture
+        .site
+        .run_json(&["callers", "create", "app", "--allow", "site/*"]);
+    let ports = [
+        "site/shop",
+        "site/web",
+        "--listen",
+        "127.0.0.1:0",
+        "--listen",
+        "127.0.0.1:0",
+    ];
     let mut connect = start_connect(&fixture.site, created["token"].as_str().unwrap(), &ports);
     let ready = connect.wait_ready();
     let tunneled = SqlShell::mysql(&fixture, listen_address(&ready, 0), &["--skip-ssl"]);
     let mut keep_alive = TcpStream::connect(listen_address(&ready, 1)).unwrap();
-    keep_alive.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    keep_alive
+        .write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .unwrap();
     keep_alive.read_exact(&mut [0]).unwrap();
     connect.terminate();
     assert!(connect.wait(TIMEOUT).success());
@@ -195,16 +268,31 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
     let (mut fixture, mut second) = start_two_gateways();
     let site = &fixture.site;
     let addresses = [fixture.address, address_at_gateway(2, fixture.address)];
-    let count_on = |agent| site.run_json(&["sessions", "list", "--agent", agent]).as_array().unwrap().len();
+    let count_on = |agent| {
+        site.run_json(&["sessions", "list", "--agent", agent])
+            .as_array()
+            .unwrap()
+            .len()
+    };
     let mut pool = Vec::new();
     site.run_json(&["resources", "update", "shop", "--agents", "agent-0"]);
     for address in addresses.repeat(4) {
         pool.push(open_on_first_agent(&fixture, address));
     }
-    site.run_json(&["resources", "update", "shop", "--agents", "agent-0,agent-1", "--policy", "round_robin"]);
+    site.run_json(&[
+        "resources",
+        "update",
+        "shop",
+        "--agents",
+        "agent-0,agent-1",
+        "--policy",
+        "round_robin",
+    ]);
     let rebalance = |flags: &[&str]| {
         let args = [&["groups", "rebalance", GROUP], flags].concat();
-        site.run_with_env(&args, &[("WARREN_API", &second.url)]).try_json().map(|json| json["count"].clone())
+        site.run_with_env(&args, &[("WARREN_API", &second.url)])
+            .try_json()
+            .map(|json| json["count"].clone())
     };
     eventually("half of the sessions are excess", TIMEOUT, || {
         (rebalance(&["--dry-run"])? == 4).then_some(())
@@ -212,14 +300,22 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
     assert_eq!(count_on("agent-0"), 8);
 
     assert_eq!(rebalance(&[]).unwrap(), 4);
-    eventually("the excess is closed", TIMEOUT, || (count_on("agent-0") == 4).then_some(()));
+    eventually("the excess is closed", TIMEOUT, || {
+        (count_on("agent-0") == 4).then_some(())
+    });
     pool.extend((0..2).map(|_| SqlShell::psql(&fixture, fixture.address)));
-    eventually("the new sessions are listed", TIMEOUT, || (count_on("agent-1") == 2).then_some(()));
-    assert_contains(&site.run_json(&["audit", "list"]).to_string(), "groups.rebalance");
+    eventually("the new sessions are listed", TIMEOUT, || {
+        (count_on("agent-1") == 2).then_some(())
+    });
+    assert_contains(
+        &site.run_json(&["audit", "list"]).to_string(),
+        "groups.rebalance",
+    );
 
     site.run_json(&["resources", "update", "shop", "--max-session-age", "1s"]);
     eventually("all sessions are retired", TIMEOUT, || {
-        (count_retired(&mut fixture.site.gateway) + count_retired(&mut second.process) == 10).then_some(())
+        (count_retired(&mut fixture.site.gateway) + count_retired(&mut second.process) == 10)
+            .then_some(())
     });
     assert_contains(&pool.pop().unwrap().finish(), "maximum age");
 }
@@ -227,10 +323,20 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
-    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
-    let mut fixture =
-        PostgresFixture::with_gateway_args(&[], "127.0.0.1", database, &[PASSWORD; 2], &LaunchEnv::default());
-    fixture.site.run_json(&["resources", "update", "shop", "--policy", "round_robin"]);
+    let database = Postgres::start(&[
+        "listen_addresses=127.0.0.1",
+        "password_encryption=scram-sha-256",
+    ]);
+    let mut fixture = PostgresFixture::with_gateway_args(
+        &[],
+        "127.0.0.1",
+        database,
+        &[PASSWORD; 2],
+        &LaunchEnv::default(),
+    );
+    fixture
+        .site
+        .run_json(&["resources", "update", "shop", "--policy", "round_robin"]);
     let mut shells = [(); 4].map(|()| SqlShell::psql(&fixture, fixture.address));
     let site = &mut fixture.site;
     upgrade(&site.agents[0].process);
@@ -241,17 +347,29 @@ fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
     for shell in &mut shells {
         assert_eq!(shell.run("SELECT 2"), "2");
     }
-    let open_count = || site.run_json(&["sessions", "list"]).as_array().unwrap().len();
+    let open_count = || {
+        site.run_json(&["sessions", "list"])
+            .as_array()
+            .unwrap()
+            .len()
+    };
     assert_eq!(open_count(), 4);
-    let rebalance =
-        |flags: &[&str]| site.run_json(&[&["groups", "rebalance", GROUP], flags].concat())["count"].clone();
+    let rebalance = |flags: &[&str]| {
+        site.run_json(&[&["groups", "rebalance", GROUP], flags].concat())["count"].clone()
+    };
     assert_eq!(rebalance(&[]), 0);
     site.run_json(&["agents", "drain", "agent-1"]);
-    eventually("the drained agent's sessions are closed", TIMEOUT, || (open_count() == 2).then_some(()));
+    eventually("the drained agent's sessions are closed", TIMEOUT, || {
+        (open_count() == 2).then_some(())
+    });
     site.run_json(&["agents", "enable", "agent-1"]);
-    eventually("the group is uneven", TIMEOUT, || (rebalance(&["--dry-run"]) == 2).then_some(()));
+    eventually("the group is uneven", TIMEOUT, || {
+        (rebalance(&["--dry-run"]) == 2).then_some(())
+    });
     assert_eq!(rebalance(&[]), 2);
-    eventually("the other sessions are closed", TIMEOUT, || (open_count() == 0).then_some(()));
+    eventually("the other sessions are closed", TIMEOUT, || {
+        (open_count() == 0).then_some(())
+    });
     for shell in shells {
         assert_contains(&shell.finish(), "57P01");
     }

@@ -11,8 +11,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the IDs of the agents that the gateway has revoked.
 fn revoked_agent_ids(site: &Site) -> Vec<String> {
     let agents = site.run_json(&["agents", "list", "--group", GROUP]);
-    let agents = agents.as_array().unwrap().iter().filter(|agent| agent["status"] == "revoked");
-    agents.map(|agent| agent["id"].as_str().unwrap().to_owned()).collect()
+    let agents = agents
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|agent| agent["status"] == "revoked");
+    agents
+        .map(|agent| agent["id"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Starts a group whose agents are the pods of a StatefulSet.
@@ -24,13 +30,26 @@ fn start_stateful_set(replicas: u8) -> (Site, FakeKubernetesApi) {
     let account = site.path("account");
     fs::write(
         &file,
-        format!("kubernetes: {{api_server: '{api}', service_account_dir: {}}}\n", account.display()),
+        format!(
+            "kubernetes: {{api_server: '{api}', service_account_dir: {}}}\n",
+            account.display()
+        ),
     )
     .unwrap();
     for ordinal in 0..replicas {
         let name = format!("warren-{ordinal}");
         let pod = format!("site/warren-{ordinal}");
-        site.add_agent(&name, &["--drain-timeout", "2s", "--pod", &pod, "--config", file.to_str().unwrap()]);
+        site.add_agent(
+            &name,
+            &[
+                "--drain-timeout",
+                "2s",
+                "--pod",
+                &pod,
+                "--config",
+                file.to_str().unwrap(),
+            ],
+        );
     }
     site.wait_for_members(replicas.into());
     (site, kubernetes)
@@ -42,12 +61,23 @@ fn scale_down_without_quorum_is_completed_by_the_gateway() {
     // Without the remaining agent, the group cannot spare either of the others.
     site.agents[0].process.freeze();
     kubernetes.scale(1);
-    site.agents[1..].iter().for_each(|agent| agent.process.terminate());
+    site.agents[1..]
+        .iter()
+        .for_each(|agent| agent.process.terminate());
     for agent in &mut site.agents[1..] {
-        assert!(agent.process.wait(TIMEOUT).success(), "{}", agent.process.log());
+        assert!(
+            agent.process.wait(TIMEOUT).success(),
+            "{}",
+            agent.process.log()
+        );
     }
     site.agents[0].process.thaw();
-    assert_eq!(revoked_agent_ids(&site).len(), 2, "{}", site.agents[1].process.log());
+    assert_eq!(
+        revoked_agent_ids(&site).len(),
+        2,
+        "{}",
+        site.agents[1].process.log()
+    );
     ConfigWriter::default().assert_healed(&site, 1);
 }
 
@@ -78,22 +108,39 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
         assert!(status.success() && has_left, "{log}");
     }
     site.wait_for_members(3);
-    eventually("the group is healthy", TIMEOUT, || (site.status()["state"] == "healthy").then_some(()));
+    eventually("the group is healthy", TIMEOUT, || {
+        (site.status()["state"] == "healthy").then_some(())
+    });
     // The group removes them shortly after the gateway.
     let is_removed = |id: &String| {
         let member = site.member(id);
         member.is_null() || member["status"] == "revoked"
     };
-    eventually("both agents are removed", TIMEOUT, || removed.iter().all(is_removed).then_some(()));
-    assert!(removed.iter().all(|id| revoked_agent_ids(&site).contains(id)), "{removed:?}");
+    eventually("both agents are removed", TIMEOUT, || {
+        removed.iter().all(is_removed).then_some(())
+    });
+    assert!(
+        removed
+            .iter()
+            .all(|id| revoked_agent_ids(&site).contains(id)),
+        "{removed:?}"
+    );
     // The removed agents no longer count toward quorum: two of three is a majority, but two of five is not.
     let first = site.leader_index().min(2);
     site.agents[first].process.kill();
     eventually("edits succeed with one agent down", TIMEOUT, || {
-        site.run(&["resources", "create", "more", "--group", GROUP, "--target", "127.0.0.1:1"])
-            .code
-            .eq(&0)
-            .then_some(())
+        site.run(&[
+            "resources",
+            "create",
+            "more",
+            "--group",
+            GROUP,
+            "--target",
+            "127.0.0.1:1",
+        ])
+        .code
+        .eq(&0)
+        .then_some(())
     });
     caller::open_echo(echo).unwrap();
     site.agents[first].restart();
@@ -104,7 +151,10 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
     kubernetes.scale(5);
     for ordinal in [3, 4] {
         site.agents[ordinal].restart();
-        let id = site.agents[ordinal].process.wait_ready()["id"].as_str().unwrap().to_owned();
+        let id = site.agents[ordinal].process.wait_ready()["id"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         assert!(!removed.contains(&id), "an id is used once");
         site.agents[ordinal].id = id;
     }

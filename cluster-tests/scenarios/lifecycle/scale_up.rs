@@ -25,7 +25,9 @@ fn group_grows_to_three_and_restarted_agent_catches_up() {
     site.wait_for_members(3);
     let status = site.status();
     assert_eq!(status["revision"], 21, "{status}");
-    eventually("the group is healthy", TIMEOUT, || (site.status()["state"] == "healthy").then_some(()));
+    eventually("the group is healthy", TIMEOUT, || {
+        (site.status()["state"] == "healthy").then_some(())
+    });
 }
 
 #[test]
@@ -36,6 +38,13 @@ fn single_agent_restarts_into_same_group() {
     site.agents[0].process.wait_ready();
     site.wait_for_members(1);
     // After a slow restart, the port reopens a moment after the agent has connected.
-    eventually("the resource serves again", TIMEOUT, || caller::open_echo(echo).ok());
-    assert_eq!(site.run_json(&["config", "history", "--group", GROUP]).as_array().map(Vec::len), Some(1));
+    eventually("the resource serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
+    assert_eq!(
+        site.run_json(&["config", "history", "--group", GROUP])
+            .as_array()
+            .map(Vec::len),
+        Some(1)
+    );
 }

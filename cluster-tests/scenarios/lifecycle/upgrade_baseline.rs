@@ -16,7 +16,9 @@ mod schema;
 const ADVICE: &str = "see cluster-tests/upgrade/README.md";
 
 fn baseline_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("upgrade/baseline").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("upgrade/baseline")
+        .join(name)
 }
 
 fn is_repinning() -> bool {

@@ -5,14 +5,19 @@ use std::{fs, time::Duration};
 use warren_testkit::{GROUP, Process, Site, caller, load::connect_load::ConnectLoad, target};
 
 use crate::lifecycle::hot_restart::{
-    STEPS, assert_no_failure, assert_no_identity_event, assert_working, kill_during_upgrade, open_sessions,
-    upgrade, wait_for_one_process, write_config,
+    STEPS, assert_no_failure, assert_no_identity_event, assert_working, kill_during_upgrade,
+    open_sessions, upgrade, wait_for_one_process, write_config,
 };
 
 /// Returns the open file descriptors and the anonymous memory, in bytes, of the only process.
 fn measure(process: &Process) -> (usize, u64) {
     wait_for_one_process(process);
-    (fs::read_dir(format!("/proc/{}/fd", process.pid())).unwrap().count(), process.anonymous_rss_bytes())
+    (
+        fs::read_dir(format!("/proc/{}/fd", process.pid()))
+            .unwrap()
+            .count(),
+        process.anonymous_rss_bytes(),
+    )
 }
 
 #[test]
@@ -63,14 +68,21 @@ fn kill_at_every_step_leaves_one_owner() {
     for (agents, is_gateway) in [(1, false), (2, false), (3, false), (1, true)] {
         let mut site = Site::with_agents(agents);
         let echo = site.create_resource("echo", target::echo());
-        let cases = STEPS.into_iter().flat_map(|step| [(step, false), (step, true)]);
+        let cases = STEPS
+            .into_iter()
+            .flat_map(|step| [(step, false), (step, true)]);
         for (number, (step, kill_old)) in cases.enumerate() {
             kill_during_upgrade(&mut site, is_gateway, kill_old, step);
             write_config(&site, &format!("case-{number}"));
             site.wait_for_members(agents);
             caller::open_echo(echo).unwrap();
-            let config = site.run_json(&["config", "get", "--group", GROUP]).to_string();
-            assert!((0..=number).all(|number| config.contains(&format!("case-{number}"))), "{config}");
+            let config = site
+                .run_json(&["config", "get", "--group", GROUP])
+                .to_string();
+            assert!(
+                (0..=number).all(|number| config.contains(&format!("case-{number}"))),
+                "{config}"
+            );
         }
         assert_no_identity_event(&site);
     }
@@ -80,8 +92,18 @@ fn kill_at_every_step_leaves_one_owner() {
 #[ignore = "takes minutes"]
 fn successor_that_cannot_connect_starts_no_recovery() {
     let (site, _relay) = Site::builder().start_behind_relay(1, "");
-    fs::write(site.path("agent.yaml"), "proxy: {url: 'http://127.0.0.1:9'}").unwrap();
-    assert!(site.agents[0].process.upgrade().unwrap_err().contains("no_tunnel"));
+    fs::write(
+        site.path("agent.yaml"),
+        "proxy: {url: 'http://127.0.0.1:9'}",
+    )
+    .unwrap();
+    assert!(
+        site.agents[0]
+            .process
+            .upgrade()
+            .unwrap_err()
+            .contains("no_tunnel")
+    );
     write_config(&site, "later");
     let audit = site.run_json(&["audit", "list"]).to_string();
     assert!(!audit.contains("start-epoch"), "{audit}");

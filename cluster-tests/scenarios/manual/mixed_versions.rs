@@ -5,7 +5,9 @@
 
 use std::{env, time::Duration};
 
-use warren_testkit::{GROUP, LaunchEnv, Site, caller, eventually, load::connect_load::ConnectLoad, target};
+use warren_testkit::{
+    GROUP, LaunchEnv, Site, caller, eventually, load::connect_load::ConnectLoad, target,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than an agent needs to drain and exit.
@@ -14,13 +16,28 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 /// Creates a resource and appends its name to `edits`.
 fn write_config_change(site: &Site, edits: &mut Vec<String>) {
     let name = format!("edit-{}", edits.len());
-    let create = ["resources", "create", &name, "--group", GROUP, "--target", "127.0.0.1:9"];
-    eventually(&format!("{name} is written"), TIMEOUT, || site.run(&create).resource_exists().then_some(()));
+    let create = [
+        "resources",
+        "create",
+        &name,
+        "--group",
+        GROUP,
+        "--target",
+        "127.0.0.1:9",
+    ];
+    eventually(&format!("{name} is written"), TIMEOUT, || {
+        site.run(&create).resource_exists().then_some(())
+    });
     edits.push(name);
 }
 
 /// Restarts one agent with another binary. Writes a config change while it is down, and another afterward.
-fn restart_agent_with_version(site: &mut Site, index: usize, place: &LaunchEnv, edits: &mut Vec<String>) {
+fn restart_agent_with_version(
+    site: &mut Site,
+    index: usize,
+    place: &LaunchEnv,
+    edits: &mut Vec<String>,
+) {
     site.agents[index].process.terminate();
     site.agents[index].process.wait(SHUTDOWN_TIMEOUT);
     write_config_change(site, edits);
@@ -49,7 +66,9 @@ fn rolling_upgrade_and_downgrade_lose_no_session_or_config() {
     site.upgrade_gateway(new.clone());
     site.wait_for_members(3);
     write_config_change(&site, &mut edits);
-    eventually("callers are served", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("callers are served", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
 
     let opens = ConnectLoad::start(echo, 4, Duration::from_millis(40));
     for index in [0, 1] {
@@ -63,12 +82,24 @@ fn rolling_upgrade_and_downgrade_lose_no_session_or_config() {
     }
     let results = opens.finish();
     assert!(results.len() > 200, "{} sessions", results.len());
-    let failed: Vec<_> = results.iter().filter(|opened| opened.outcome.is_err()).collect();
-    assert!(failed.is_empty(), "{} of {} failed: {failed:#?}", failed.len(), results.len());
+    let failed: Vec<_> = results
+        .iter()
+        .filter(|opened| opened.outcome.is_err())
+        .collect();
+    assert!(
+        failed.is_empty(),
+        "{} of {} failed: {failed:#?}",
+        failed.len(),
+        results.len()
+    );
 
     let listed = site.run_json(&["resources", "list", "--group", GROUP]);
     for name in &edits {
-        let known = listed.as_array().unwrap().iter().any(|resource| resource["name"] == name.as_str());
+        let known = listed
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|resource| resource["name"] == name.as_str());
         assert!(known, "{name} was written: {listed}");
     }
 }

@@ -16,7 +16,10 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 fn fully_connected_agents(site: &Site) -> usize {
     let status = site.run_json(&["groups", "status", GROUP]);
     let members = status["members"].as_array().expect("a list");
-    members.iter().filter(|member| member["reachable_from"] == 2 && member["status"] == "active").count()
+    members
+        .iter()
+        .filter(|member| member["reachable_from"] == 2 && member["status"] == "active")
+        .count()
 }
 
 #[test]
@@ -28,12 +31,18 @@ fn group_reconnects_after_agent_ip_addresses_change() {
         let mut hosts: Vec<_> = (0..3).map(|_| lan.add_host()).collect();
         for (number, host) in (1..).zip(&hosts) {
             // The listen address does not show the agent's real address.
-            site.add_agent_in(&host.launch_env().listen_on_all_addresses(), &format!("agent-{number}"), &[]);
+            site.add_agent_in(
+                &host.launch_env().listen_on_all_addresses(),
+                &format!("agent-{number}"),
+                &[],
+            );
         }
         site.wait_for_members(3);
         for (last, host) in (100..).zip(&mut hosts) {
             host.change_address(last);
-            assert_holds("dead connections time out", DEAD_CONNECTION_TIMEOUT, || true);
+            assert_holds("dead connections time out", DEAD_CONNECTION_TIMEOUT, || {
+                true
+            });
             eventually("all agents are connected", RECONNECT_TIMEOUT, || {
                 (fully_connected_agents(&site) == 3).then_some(())
             });

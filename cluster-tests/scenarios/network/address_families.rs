@@ -16,12 +16,33 @@ fn join(site: &mut Site, host: &Host, extra_args: &[&str]) -> String {
     let token = site.create_token(&[]);
     let url = site.url();
     let ca = site.ca_path();
-    let args =
-        ["agent", "--name", &name, "--data-dir", &data, "--token", &token, "--gateway", &url, "--ca", &ca];
-    let args = args.iter().chain(extra_args).map(ToString::to_string).collect();
-    let mut agent =
-        site.launch_agent_in(&host.launch_env().with_env("WARREN_NO_PEER_RELAY", "true"), &name, args);
-    let advertised = agent.process.wait_ready()["peer"].as_str().unwrap().to_owned();
+    let args = [
+        "agent",
+        "--name",
+        &name,
+        "--data-dir",
+        &data,
+        "--token",
+        &token,
+        "--gateway",
+        &url,
+        "--ca",
+        &ca,
+    ];
+    let args = args
+        .iter()
+        .chain(extra_args)
+        .map(ToString::to_string)
+        .collect();
+    let mut agent = site.launch_agent_in(
+        &host.launch_env().with_env("WARREN_NO_PEER_RELAY", "true"),
+        &name,
+        args,
+    );
+    let advertised = agent.process.wait_ready()["peer"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     site.agents.push(agent);
     advertised
 }
@@ -33,7 +54,13 @@ fn dual_stack_and_ipv6_only_agents_form_a_group() {
         let mut lan = Lan::new();
         let hosts = [lan.add_host(), lan.add_host()];
         let add_address = ["addr", "add", "fd77::1/64", "dev", "bridge", "nodad"];
-        assert!(Command::new("ip").args(add_address).status().unwrap().success());
+        assert!(
+            Command::new("ip")
+                .args(add_address)
+                .status()
+                .unwrap()
+                .success()
+        );
         hosts[0].run_script("ip addr add fd77::11/64 dev eth0 nodad");
         hosts[1].run_script("ip addr add fd77::12/64 dev eth0 nodad && ip -4 addr flush dev eth0");
         let mut gateway_env = LaunchEnv::default();
@@ -53,7 +80,10 @@ fn agents_behind_local_proxies_form_a_group_without_ipv6() {
         let mut site = Site::builder().start();
         let hosts = [lan.add_host(), lan.add_host()];
         // The second host has no default route.
-        hosts[0].run_script(&format!("ip route add default via {}", site.listen_addr().ip()));
+        hosts[0].run_script(&format!(
+            "ip route add default via {}",
+            site.listen_addr().ip()
+        ));
         let mut proxies = Vec::new();
         for host in &hosts {
             host.run_script("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
@@ -62,12 +92,16 @@ fn agents_behind_local_proxies_form_a_group_without_ipv6() {
             assert_eq!(advertised, format!("{}:7400", host.address()));
             proxies.push(proxy);
         }
-        eventually("both agents reach each other", Duration::from_secs(40), || {
-            site.status()["members"]
-                .as_array()?
-                .iter()
-                .all(|member| member["reachable_from"] == 1)
-                .then_some(())
-        });
+        eventually(
+            "both agents reach each other",
+            Duration::from_secs(40),
+            || {
+                site.status()["members"]
+                    .as_array()?
+                    .iter()
+                    .all(|member| member["reachable_from"] == 1)
+                    .then_some(())
+            },
+        );
     });
 }

@@ -11,18 +11,28 @@ use warren_testkit::{
 
 /// Returns the tunnel that currently carries the most data.
 fn busiest_tunnel(relay: &Relay, interactive: &InteractiveLoad) -> RelayConnection {
-    let traffic = || relay.connections().into_iter().map(|connection| (total_bytes(&connection), connection));
+    let traffic = || {
+        relay
+            .connections()
+            .into_iter()
+            .map(|connection| (total_bytes(&connection), connection))
+    };
     let before: Vec<_> = traffic().collect();
     let answered = interactive.response_count();
     eventually("there is traffic", Duration::from_secs(10), || {
         (interactive.response_count() > answered + 200).then_some(())
     });
-    let growth = traffic().zip(before).map(|((now, connection), (before, _))| (now - before, connection));
+    let growth = traffic()
+        .zip(before)
+        .map(|((now, connection), (before, _))| (now - before, connection));
     growth.max_by_key(|(growth, _)| *growth).unwrap().1
 }
 
 fn total_bytes(connection: &RelayConnection) -> u64 {
-    Direction::BOTH.iter().map(|direction| connection.bytes_forwarded(*direction)).sum()
+    Direction::BOTH
+        .iter()
+        .map(|direction| connection.bytes_forwarded(*direction))
+        .sum()
 }
 
 /// Blackholes one of two tunnels under 20 sessions, and asserts that all continue.
@@ -35,7 +45,10 @@ fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
     blackholed.black_hole(directions);
     eventually("the tunnel is replaced", Duration::from_secs(15), || {
         let up = relay.connections();
-        let fresh = up.iter().filter(|connection| connection.number() != blackholed.number()).count();
+        let fresh = up
+            .iter()
+            .filter(|connection| connection.number() != blackholed.number())
+            .count();
         (fresh == 2 && site.member(&site.agents[0].id)["tunnels"] == 2).then_some(())
     });
     let before = interactive.response_count();
@@ -43,15 +56,26 @@ fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
         (interactive.response_count() > before + 200).then_some(())
     });
     let summary = interactive.finish();
-    assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
+    assert!(
+        summary.failures.is_empty(),
+        "SEED={seed}: {:?}",
+        summary.failures
+    );
     let stall = summary.longest_stall();
-    assert!(stall > Duration::from_secs(1), "the blackhole caused no stall: {stall:?}");
+    assert!(
+        stall > Duration::from_secs(1),
+        "the blackhole caused no stall: {stall:?}"
+    );
     let logs = site.gateway.log() + &site.agents[0].process.log();
     assert!(
         !logs.contains("no data received for"),
         "sessions waited until the tunnel was declared dead: {logs}"
     );
-    assert!(site.sessions("answers").iter().all(|session| session["outcome"] != "tunnel_lost"));
+    assert!(
+        site.sessions("answers")
+            .iter()
+            .all(|session| session["outcome"] != "tunnel_lost")
+    );
 }
 
 #[test]
@@ -89,5 +113,9 @@ fn sessions_survive_brief_blackhole_of_all_tunnels() {
         (interactive.response_count() > answered + 200).then_some(())
     });
     let summary = interactive.finish();
-    assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
+    assert!(
+        summary.failures.is_empty(),
+        "SEED={seed}: {:?}",
+        summary.failures
+    );
 }

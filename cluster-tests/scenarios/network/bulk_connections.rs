@@ -16,10 +16,16 @@ fn start_site(wan: &Wan, agent_config: &str) -> (Site, SocketAddr) {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
     fs::write(&file, agent_config).unwrap();
-    site.add_agent_in(&wan.launch_env(), "a", &["--config", file.to_str().unwrap()]);
+    site.add_agent_in(
+        &wan.launch_env(),
+        "a",
+        &["--config", file.to_str().unwrap()],
+    );
     site.wait_for_members(1);
     let echo = site.create_resource("echo", wan.run_remotely(target::echo));
-    eventually("the resource works", TIMEOUT, || caller::verify_echo(echo, 100).ok());
+    eventually("the resource works", TIMEOUT, || {
+        caller::verify_echo(echo, 100).ok()
+    });
     (site, echo)
 }
 
@@ -44,9 +50,26 @@ fn wait_for_fast_pings(process: &mut Process) {
 fn bbr_use(site: &mut Site, side: &str) -> Vec<bool> {
     let port = format!(":{}", site.gateway.address("listen").port());
     let local = netns::local_ip().to_string();
-    let filter = ["state", "established", side, "=", &port, "and", "not", "dst", &local];
-    let output = Command::new("ss").arg("-HtniO").args(filter).output().expect("ss is installed");
-    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.contains(" bbr ")).collect()
+    let filter = [
+        "state",
+        "established",
+        side,
+        "=",
+        &port,
+        "and",
+        "not",
+        "dst",
+        &local,
+    ];
+    let output = Command::new("ss")
+        .arg("-HtniO")
+        .args(filter)
+        .output()
+        .expect("ss is installed");
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(|line| line.contains(" bbr "))
+        .collect()
 }
 
 /// Echoes `length` bytes in several sessions at once, verifies them, and calls `meanwhile`.
@@ -86,18 +109,35 @@ fn both_ends_select_bbr_and_share_one_bulk_connection() {
         transfer(echo, 1 << 20, || {});
         assert_eq!(bulk_connections(&mut site.gateway), 1);
         // Connections for enrollment keep the system default.
-        eventually("two tunnels and the bulk connection use BBR", TIMEOUT, || {
-            (bbr_use(&mut site, "sport").into_iter().filter(|bbr| *bbr).count() == 3).then_some(())
-        });
+        eventually(
+            "two tunnels and the bulk connection use BBR",
+            TIMEOUT,
+            || {
+                (bbr_use(&mut site, "sport")
+                    .into_iter()
+                    .filter(|bbr| *bbr)
+                    .count()
+                    == 3)
+                    .then_some(())
+            },
+        );
 
         let resource = format!("{GROUP}/echo");
         let created = site.run_json(&["callers", "create", "remote", "--allow", &resource]);
         let url = site.url();
         let ca = site.ca_path();
         let token = created["token"].as_str().unwrap();
-        let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, &resource].map(str::to_owned);
-        let mut connect = Process::start("connect", &site.path("connect"), &args, &wan.launch_env());
-        let local = connect.wait_ready()["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
+        let args = [
+            "connect", "--api", &url, "--ca", &ca, "--token", token, &resource,
+        ]
+        .map(str::to_owned);
+        let mut connect =
+            Process::start("connect", &site.path("connect"), &args, &wan.launch_env());
+        let local = connect.wait_ready()["endpoints"][0]["listen"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap();
         wan.run_remotely(|| transfer(local, 300_000, || {}));
         eventually("warren connect has a bulk connection too", TIMEOUT, || {
             (bulk_connections(&mut site.gateway) >= 2).then_some(())
@@ -112,9 +152,15 @@ fn settings_apply_and_idle_connections_close() {
         let wan = Wan::new("50/20/0.5".parse().unwrap(), Bbr::Available);
         let (mut site, echo) = start_site(&wan, "{bbr: false}");
         transfer(echo, 2 << 20, || {});
-        assert!(bulk_connections(&mut site.gateway) >= 2, "with BBR, the transfers would share one");
+        assert!(
+            bulk_connections(&mut site.gateway) >= 2,
+            "with BBR, the transfers would share one"
+        );
         let on_agent = wan.run_remotely(|| bbr_use(&mut site, "dport"));
-        assert!(on_agent.len() >= 4 && !on_agent.contains(&true), "{on_agent:?}");
+        assert!(
+            on_agent.len() >= 4 && !on_agent.contains(&true),
+            "{on_agent:?}"
+        );
         eventually("only the two tunnels remain", TIMEOUT, || {
             (bbr_use(&mut site, "sport").len() == 2).then_some(())
         });

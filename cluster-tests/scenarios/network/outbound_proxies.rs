@@ -5,7 +5,9 @@ use std::{fs, io::Write, net::TcpListener, time::Duration};
 
 use warren_testkit::{
     AgentProcess, Site, caller, eventually, http,
-    load::{self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes},
+    load::{
+        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes,
+    },
     servers::proxy::{PASSWORD, PASSWORD_IN_URL, Proxy, ProxyKind, USER},
     target,
 };
@@ -19,9 +21,24 @@ fn launch_agent(site: &Site, name: &str, args: &[&str], env: &[(&str, String)]) 
     let data = data.to_str().unwrap();
     let token = site.create_token(&[]);
     let ca = site.ca_path();
-    let own = ["agent", "--name", name, "--data-dir", data, "--token", &token, "--ca", &ca];
+    let own = [
+        "agent",
+        "--name",
+        name,
+        "--data-dir",
+        data,
+        "--token",
+        &token,
+        "--ca",
+        &ca,
+    ];
     let listening = ["--peer-listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"];
-    let args = own.iter().chain(&listening).chain(args).map(ToString::to_string).collect();
+    let args = own
+        .iter()
+        .chain(&listening)
+        .chain(args)
+        .map(ToString::to_string)
+        .collect();
     site.launch_agent(name, args, env)
 }
 
@@ -46,8 +63,14 @@ fn assert_agent_works_through_proxy(
     site.wait_for_members(1);
     wait_for_log(&agent, "agent ready");
     let log = agent.process.log();
-    assert!(log.contains(&format!("proxy={}", proxy.url())) && log.contains(config_source), "{log}");
-    assert!(!log.contains(PASSWORD) && !log.contains(PASSWORD_IN_URL), "no password in a log: {log}");
+    assert!(
+        log.contains(&format!("proxy={}", proxy.url())) && log.contains(config_source),
+        "{log}"
+    );
+    assert!(
+        !log.contains(PASSWORD) && !log.contains(PASSWORD_IN_URL),
+        "no password in a log: {log}"
+    );
 
     let echo_target = target::echo();
     let echo = site.create_resource("echo", echo_target);
@@ -60,18 +83,27 @@ fn assert_agent_works_through_proxy(
             [":", "."].map(|dot| format!("{}{dot}{}", address.ip(), address.port()))
         };
         assert!(
-            port(site.listen_addr()).iter().any(|port| log.contains(port)),
+            port(site.listen_addr())
+                .iter()
+                .any(|port| log.contains(port)),
             "the gateway went through: {log}"
         );
-        assert!(!port(echo_target).iter().any(|port| log.contains(port)), "the target did not: {log}");
+        assert!(
+            !port(echo_target).iter().any(|port| log.contains(port)),
+            "the target did not: {log}"
+        );
     }
 
     proxy.kill();
     let tunnels = || http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "");
-    eventually("no tunnel outlives the proxy", TIMEOUT, || (tunnels() == 0.0).then_some(()));
+    eventually("no tunnel outlives the proxy", TIMEOUT, || {
+        (tunnels() == 0.0).then_some(())
+    });
     wait_for_log(&agent, &format!("proxy {} is unreachable", proxy.url()));
     proxy.restart();
-    eventually("tunnels are back with the proxy", TIMEOUT, || (tunnels() == 2.0).then_some(()));
+    eventually("tunnels are back with the proxy", TIMEOUT, || {
+        (tunnels() == 2.0).then_some(())
+    });
     caller::verify_echo(echo, 1 << 10).unwrap();
 }
 
@@ -81,7 +113,17 @@ fn agent_enrolls_and_serves_through_squid() {
     assert_agent_works_through_proxy(
         ProxyKind::Squid,
         |site, proxy| {
-            launch_agent(site, "a", &["--gateway", &site.url(), "--proxy", &proxy.authenticated_url()], &[])
+            launch_agent(
+                site,
+                "a",
+                &[
+                    "--gateway",
+                    &site.url(),
+                    "--proxy",
+                    &proxy.authenticated_url(),
+                ],
+                &[],
+            )
         },
         "--proxy",
     );
@@ -93,7 +135,10 @@ fn agent_enrolls_and_serves_through_tinyproxy() {
     assert_agent_works_through_proxy(
         ProxyKind::Tinyproxy,
         |site, proxy| {
-            let env = [("HTTPS_PROXY", proxy.authenticated_url()), ("NO_PROXY", "10.0.0.0/8".into())];
+            let env = [
+                ("HTTPS_PROXY", proxy.authenticated_url()),
+                ("NO_PROXY", "10.0.0.0/8".into()),
+            ];
             launch_agent(site, "a", &["--gateway", &site.url()], &env)
         },
         "HTTPS_PROXY",
@@ -126,24 +171,42 @@ fn agent_enrolls_and_serves_through_dante() {
 #[ignore = "needs Squid, Tinyproxy, Dante and root"]
 fn proxy_authentication_error_names_the_proxy() {
     let site = Site::builder().start();
-    for (kind, expected_error) in
-        [(ProxyKind::Squid, "407"), (ProxyKind::Tinyproxy, "401"), (ProxyKind::Dante, "SOCKS5")]
-    {
+    for (kind, expected_error) in [
+        (ProxyKind::Squid, "407"),
+        (ProxyKind::Tinyproxy, "401"),
+        (ProxyKind::Dante, "SOCKS5"),
+    ] {
         let proxy = Proxy::start(kind);
         let wrong = proxy.url_with_login(&format!("{USER}:{WRONG_PASSWORD}"));
         let name = format!("{kind:?}");
-        let agent = launch_agent(&site, &name, &["--gateway", &site.url()], &[("WARREN_PROXY", wrong)]);
+        let agent = launch_agent(
+            &site,
+            &name,
+            &["--gateway", &site.url()],
+            &[("WARREN_PROXY", wrong)],
+        );
         wait_for_log(
             &agent,
-            &format!("proxy {} rejected the username or password ({expected_error}", proxy.url()),
+            &format!(
+                "proxy {} rejected the username or password ({expected_error}",
+                proxy.url()
+            ),
         );
         let log = agent.process.log();
         assert!(!log.contains(WRONG_PASSWORD), "no password in a log: {log}");
         assert!(!agent.process.is_ready());
     }
     let none = Proxy::start(ProxyKind::Squid);
-    let agent = launch_agent(&site, "nobody", &["--gateway", &site.url(), "--proxy", &none.url()], &[]);
-    wait_for_log(&agent, &format!("proxy {} requires authentication", none.url()));
+    let agent = launch_agent(
+        &site,
+        "nobody",
+        &["--gateway", &site.url(), "--proxy", &none.url()],
+        &[],
+    );
+    wait_for_log(
+        &agent,
+        &format!("proxy {} requires authentication", none.url()),
+    );
 }
 
 #[test]
@@ -170,10 +233,14 @@ fn proxy_password_file_is_reread_without_restart() {
     // While the proxy restarts, the agent is not ready for another reason.
     eventually("it is not ready, and says why", TIMEOUT, || {
         let (status, body) = http::get(metrics, "/readyz").ok()?;
-        (status == 503 && body.contains("proxy rejected the connection to the gateway")).then_some(())
+        (status == 503 && body.contains("proxy rejected the connection to the gateway"))
+            .then_some(())
     });
-    let counted =
-        http::sum_samples(&http::metrics(metrics), "warren_agent_reconnects_total", "proxy_refused");
+    let counted = http::sum_samples(
+        &http::metrics(metrics),
+        "warren_agent_reconnects_total",
+        "proxy_refused",
+    );
     assert!(counted >= 1.0, "refusals are counted");
 
     fs::write(&password, PASSWORD).unwrap();
@@ -186,12 +253,26 @@ fn proxy_password_file_is_reread_without_restart() {
 fn no_proxy_and_proxy_none_bypass_https_proxy() {
     let site = Site::builder().start();
     let nowhere = format!("http://{}", target::refusing());
-    let env = |no_proxy: &str| [("HTTPS_PROXY", nowhere.clone()), ("NO_PROXY", no_proxy.to_owned())];
+    let env = |no_proxy: &str| {
+        [
+            ("HTTPS_PROXY", nowhere.clone()),
+            ("NO_PROXY", no_proxy.to_owned()),
+        ]
+    };
     let gateway = site.url();
     let stuck = launch_agent(&site, "stuck", &["--gateway", &gateway], &env("10.0.0.0/8"));
-    let mut bypassing =
-        launch_agent(&site, "excepted", &["--gateway", &gateway], &env("10.0.0.0/8,127.0.0.0/8"));
-    let mut off = launch_agent(&site, "off", &["--gateway", &gateway, "--proxy", "none"], &env(""));
+    let mut bypassing = launch_agent(
+        &site,
+        "excepted",
+        &["--gateway", &gateway],
+        &env("10.0.0.0/8,127.0.0.0/8"),
+    );
+    let mut off = launch_agent(
+        &site,
+        "off",
+        &["--gateway", &gateway, "--proxy", "none"],
+        &env(""),
+    );
     bypassing.process.wait_ready();
     off.process.wait_ready();
     wait_for_log(&stuck, &format!("proxy {nowhere} is unreachable"));
@@ -204,11 +285,19 @@ fn no_proxy_and_proxy_none_bypass_https_proxy() {
 fn cli_names_a_proxy_that_answers_connect_with_a_block_page() {
     let site = Site::builder().start();
     let proxy = crate::resources::http_wire::serve(([127, 0, 0, 1], 0), |_, stream| {
-        stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\n\r\n<title>Blocked</title>").map(|()| true)
+        stream
+            .get_mut()
+            .write_all(b"HTTP/1.1 200 OK\r\n\r\n<title>Blocked</title>")
+            .map(|()| true)
     });
-    let output = site.run_with_env(&["groups", "list"], &[("HTTPS_PROXY", &format!("http://{proxy}"))]);
+    let output = site.run_with_env(
+        &["groups", "list"],
+        &[("HTTPS_PROXY", &format!("http://{proxy}"))],
+    );
     assert!(
-        output.stderr.contains(&format!("proxy http://{proxy}, which is set by HTTPS_PROXY")),
+        output.stderr.contains(&format!(
+            "proxy http://{proxy}, which is set by HTTPS_PROXY"
+        )),
         "{output:?}"
     );
 }
@@ -220,7 +309,14 @@ fn agent_skips_refusing_and_unresponsive_gateways() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("https://{}", silent.local_addr().unwrap());
     let dead = format!("https://{}", target::refusing());
-    let args = ["--gateway", &dead, "--gateway", &silent, "--gateway", &site.url()];
+    let args = [
+        "--gateway",
+        &dead,
+        "--gateway",
+        &silent,
+        "--gateway",
+        &site.url(),
+    ];
     let mut agent = launch_agent(&site, "a", &args, &[]);
     agent.process.wait_ready();
     site.wait_for_members(1);
@@ -232,8 +328,17 @@ fn agent_skips_refusing_and_unresponsive_gateways() {
 fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
     let site = Site::builder().start();
     let mut proxy = Proxy::start(kind);
-    let mut agent =
-        launch_agent(&site, "a", &["--gateway", &site.url(), "--proxy", &proxy.authenticated_url()], &[]);
+    let mut agent = launch_agent(
+        &site,
+        "a",
+        &[
+            "--gateway",
+            &site.url(),
+            "--proxy",
+            &proxy.authenticated_url(),
+        ],
+        &[],
+    );
     agent.process.wait_ready();
     site.wait_for_members(1);
     let seed = load::seed_from_env(1);
@@ -242,15 +347,23 @@ fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
     let exchange = BulkTarget::start(rate);
     let bulk = site.create_resource("bulk", exchange.address);
     let answers = site.create_resource("answers", InteractiveTarget::new().address);
-    let sizes = TransferSizes { up: bytes, down: bytes };
+    let sizes = TransferSizes {
+        up: bytes,
+        down: bytes,
+    };
     let interactive = InteractiveLoad::start(answers, 8, Duration::from_millis(20), seed);
     let metrics = agent.process.address("metrics");
     for round in 0..2 {
         eventually("both tunnels are up", TIMEOUT, || {
-            (http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "") == 2.0).then_some(())
+            (http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "") == 2.0)
+                .then_some(())
         });
         // The transfers take only two seconds, so each restart needs its own.
-        let bulks = (0..2).map(|number| BulkSession { seed: seed + 2 * round + number, sizes, rate });
+        let bulks = (0..2).map(|number| BulkSession {
+            seed: seed + 2 * round + number,
+            sizes,
+            rate,
+        });
         let bulks = BulkLoad::start(bulk, bulks);
         eventually("the transfers have started", TIMEOUT, || {
             (bulks.bytes_received() > bytes / 8).then_some(())
@@ -265,8 +378,12 @@ fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
     }
     let summary = interactive.finish();
     assert!(summary.failures.is_empty(), "SEED={seed}: {summary:?}");
-    let reconnects = http::sum_samples(&http::metrics(metrics), "warren_agent_reconnects_total", "");
-    assert!(reconnects >= 4.0, "each restart closed both tunnels: {reconnects}");
+    let reconnects =
+        http::sum_samples(&http::metrics(metrics), "warren_agent_reconnects_total", "");
+    assert!(
+        reconnects >= 4.0,
+        "each restart closed both tunnels: {reconnects}"
+    );
 }
 
 #[test]

@@ -12,7 +12,9 @@ use std::{
     time::Duration,
 };
 
-use rustls::{ServerConfig, ServerConnection, StreamOwned, crypto::aws_lc_rs, pki_types::PrivatePkcs8KeyDer};
+use rustls::{
+    ServerConfig, ServerConnection, StreamOwned, crypto::aws_lc_rs, pki_types::PrivatePkcs8KeyDer,
+};
 use serde_json::json;
 use tempfile::TempDir;
 use warren_testkit::{
@@ -40,7 +42,10 @@ impl ProxiedServer {
             .with_single_cert(vec![identity.cert.der().clone()], key.into())
             .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("https://{HOST_BEHIND_SQUID}:{}", listener.local_addr().unwrap().port());
+        let url = format!(
+            "https://{HOST_BEHIND_SQUID}:{}",
+            listener.local_addr().unwrap().port()
+        );
         let body = json!({
             "issuer": url,
             "authorization_endpoint": format!("{url}/authorize"),
@@ -56,7 +61,11 @@ impl ProxiedServer {
                 drop(respond(socket, config.clone(), &body));
             }
         });
-        let server = Self { proxy: Proxy::start(ProxyKind::Squid), url, dir: tempfile::tempdir().unwrap() };
+        let server = Self {
+            proxy: Proxy::start(ProxyKind::Squid),
+            url,
+            dir: tempfile::tempdir().unwrap(),
+        };
         server.write_file("ca.pem", &identity.cert.pem());
         server
     }
@@ -75,7 +84,10 @@ impl ProxiedServer {
         let place = LaunchEnv::default()
             .with_env("HTTPS_PROXY", self.proxy.authenticated_url())
             .with_env("NO_PROXY", no_proxy);
-        Site::builder().gateway_in(place).gateway_config(config).start()
+        Site::builder()
+            .gateway_in(place)
+            .gateway_config(config)
+            .start()
     }
 }
 
@@ -83,13 +95,22 @@ fn respond(socket: TcpStream, config: Arc<ServerConfig>, body: &str) -> io::Resu
     let connection = ServerConnection::new(config).map_err(io::Error::other)?;
     let mut stream = BufReader::new(StreamOwned::new(connection, socket));
     let mut length = 0;
-    for line in stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()) {
+    for line in stream
+        .by_ref()
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+    {
         if let Some(value) = line.strip_prefix("content-length: ") {
             length = value.parse().map_err(io::Error::other)?;
         }
     }
     stream.read_exact(&mut vec![0; length])?;
-    write!(stream.get_mut(), "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
+    write!(
+        stream.get_mut(),
+        "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )?;
     stream.get_mut().flush()
 }
 
@@ -103,9 +124,11 @@ fn oidc_discovery_uses_https_proxy() {
         server.ca().display()
     );
     let site = server.start_gateway(&config, "");
-    let (log, _) = eventually("the gateway has contacted the provider", Duration::from_secs(30), || {
-        Some(site.gateway.log()).filter(|log| log.contains("SSO "))
-    });
+    let (log, _) = eventually(
+        "the gateway has contacted the provider",
+        Duration::from_secs(30),
+        || Some(site.gateway.log()).filter(|log| log.contains("SSO ")),
+    );
     assert!(log.contains("SSO enabled"), "{log}");
 }
 
@@ -116,17 +139,27 @@ fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
     let server = ProxiedServer::start();
     // The gateway checks the host's address itself. Only 127.0.0.1, which Squid uses, leads to the server.
     let start_gateway = |address: &str, settings: &str| {
-        let hosts = server.write_file(address, &format!("{address} {HOST_BEHIND_SQUID} other.warren.test\n"));
+        let hosts = server.write_file(
+            address,
+            &format!("{address} {HOST_BEHIND_SQUID} other.warren.test\n"),
+        );
         let place = LaunchEnv::with_hosts_file(hosts.as_ref())
             .with_env("HTTPS_PROXY", server.proxy.authenticated_url());
-        let config = format!("webhooks: {{ca: '{}', {settings}}}\n", server.ca().display());
-        Site::builder().gateway_in(place).gateway_config(&config).start()
+        let config = format!(
+            "webhooks: {{ca: '{}', {settings}}}\n",
+            server.ca().display()
+        );
+        Site::builder()
+            .gateway_in(place)
+            .gateway_config(&config)
+            .start()
     };
     let send_test = |site: &Site, url: &str| {
         let created = site.run_json(&["webhooks", "create", url]);
         site.run(&["webhooks", "test", created["id"].as_str().unwrap()])
     };
-    let assert_fails = |output: CliOutput, text: &str| assert!(output.stderr.contains(text), "{output:?}");
+    let assert_fails =
+        |output: CliOutput, text: &str| assert!(output.stderr.contains(text), "{output:?}");
     let url = &server.url;
     let other_name = server.url.replace(HOST_BEHIND_SQUID, "other.warren.test");
 
@@ -135,10 +168,16 @@ fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
     assert_fails(send_test(&direct, &other_name), "certificate");
     let unproxied = start_gateway("127.0.0.9", "allowed_networks: [127.0.0.0/8]");
     assert_fails(send_test(&unproxied, url), "failed to connect");
-    let proxied = start_gateway("127.0.0.9", "use_proxy: true, allowed_networks: [127.0.0.0/8]");
+    let proxied = start_gateway(
+        "127.0.0.9",
+        "use_proxy: true, allowed_networks: [127.0.0.0/8]",
+    );
     send_test(&proxied, url).assert_success();
     let forbidden = start_gateway("127.0.0.9", "use_proxy: true");
-    assert_fails(send_test(&forbidden, url), "does not resolve to an address that webhooks may use");
+    assert_fails(
+        send_test(&forbidden, url),
+        "does not resolve to an address that webhooks may use",
+    );
 }
 
 #[test]
@@ -146,14 +185,23 @@ fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
 fn webhook_uses_https_proxy_unless_listed_in_no_proxy() {
     let server = ProxiedServer::start();
     let notify = |url: &str| {
-        format!("notify: [{{name: ops, ca: '{}', webhook: {{url: '{url}/hook'}}}}]\n", server.ca().display())
+        format!(
+            "notify: [{{name: ops, ca: '{}', webhook: {{url: '{url}/hook'}}}}]\n",
+            server.ca().display()
+        )
     };
-    server.start_gateway(&notify(&server.url), "").run(&["notifications", "test", "ops"]).assert_success();
+    server
+        .start_gateway(&notify(&server.url), "")
+        .run(&["notifications", "test", "ops"])
+        .assert_success();
 
     // Unlike loopback, the unspecified address is proxied by default. Connecting to it stays on this host.
     let config = notify("https://0.0.0.0:1");
     for (no_proxy, is_proxied) in [("", true), ("0.0.0.0", false)] {
-        let error = server.start_gateway(&config, no_proxy).run(&["notifications", "test", "ops"]).stderr;
+        let error = server
+            .start_gateway(&config, no_proxy)
+            .run(&["notifications", "test", "ops"])
+            .stderr;
         assert!(error.contains("failed to connect to 0.0.0.0:1"), "{error}");
         assert_eq!(error.contains("through proxy"), is_proxied, "{error}");
     }
@@ -175,16 +223,34 @@ fn vault_uses_the_agents_proxy_and_password_file() {
             server.write_file("token", "vault-token"),
         );
         let mut doctor = warren();
-        doctor.args(["doctor", "--output", "json", "--gateway", "https://127.0.0.1:1", "--config"]);
+        doctor.args([
+            "doctor",
+            "--output",
+            "json",
+            "--gateway",
+            "https://127.0.0.1:1",
+            "--config",
+        ]);
         doctor
             .arg(server.write_file("agent.yaml", &config))
             .arg("--data-dir")
             .arg(server.dir.path().join("data"));
-        let report = CliOutput::from(doctor.output().unwrap()).try_json().unwrap();
-        report["checks"].as_array().unwrap().iter().find(|check| check["subject"] == "db").unwrap().clone()
+        let report = CliOutput::from(doctor.output().unwrap())
+            .try_json()
+            .unwrap();
+        report["checks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|check| check["subject"] == "db")
+            .unwrap()
+            .clone()
     };
     let check = check_secret(PASSWORD);
     assert_eq!(check["status"], "ok", "{check}");
     let check = check_secret("wrong-password").to_string();
-    assert!(check.contains("authentication with proxy") && !check.contains("wrong-password"), "{check}");
+    assert!(
+        check.contains("authentication with proxy") && !check.contains("wrong-password"),
+        "{check}"
+    );
 }

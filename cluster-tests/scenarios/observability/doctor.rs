@@ -12,24 +12,46 @@ fn run_doctor(site: &mut Site, gateways: &[&str], ca: &str, extra: &[&str]) -> C
     let metrics = site.agents[0].process.address("metrics").to_string();
     let data = site.agents[0].data_dir();
     let mut command = warren();
-    command.args(["doctor", "--data-dir", data.to_str().unwrap(), "--ca", ca, "--metrics", &metrics]);
+    command.args([
+        "doctor",
+        "--data-dir",
+        data.to_str().unwrap(),
+        "--ca",
+        ca,
+        "--metrics",
+        &metrics,
+    ]);
     for url in gateways {
         command.args(["--gateway", url]);
     }
-    CliOutput::from(command.args(extra).env("HOME", site.path("home")).output().unwrap())
+    CliOutput::from(
+        command
+            .args(extra)
+            .env("HOME", site.path("home"))
+            .output()
+            .unwrap(),
+    )
 }
 
 fn parse_report(answer: &CliOutput) -> Value {
-    answer.try_json().unwrap_or_else(|| panic!("no JSON: {answer:?}"))
+    answer
+        .try_json()
+        .unwrap_or_else(|| panic!("no JSON: {answer:?}"))
 }
 
 fn find_check<'a>(report: &'a Value, name: &str) -> &'a Value {
-    let found = report["checks"].as_array().unwrap().iter().find(|check| check["name"] == name);
+    let found = report["checks"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|check| check["name"] == name);
     found.unwrap_or_else(|| panic!("no {name}: {report}"))
 }
 
 fn list_files(folder: &Path) -> Vec<String> {
-    let files = fs::read_dir(folder).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
+    let files = fs::read_dir(folder)
+        .unwrap()
+        .map(|file| file.unwrap().file_name().into_string().unwrap());
     let mut files: Vec<_> = files.collect();
     files.sort();
     files
@@ -47,15 +69,23 @@ fn doctor_passes_without_disturbing_running_agent() {
     let before = list_files(&site.agents[0].data_dir());
     let log = site.agents[0].process.log();
     // The target is in the report only after the agent has probed the resource.
-    let (report, _) = eventually("the report includes the target", Duration::from_secs(20), || {
-        let report = parse_report(&run_doctor(&mut site, &[&url], &ca, &["--output", "json"]));
-        let has_target = report["checks"].as_array()?.iter().any(|check| check["name"] == "target");
-        has_target.then_some(report)
-    });
+    let (report, _) = eventually(
+        "the report includes the target",
+        Duration::from_secs(20),
+        || {
+            let report = parse_report(&run_doctor(&mut site, &[&url], &ca, &["--output", "json"]));
+            let has_target = report["checks"]
+                .as_array()?
+                .iter()
+                .any(|check| check["name"] == "target");
+            has_target.then_some(report)
+        },
+    );
     assert_eq!(report["ok"], true, "{report}");
-    for name in
-        ["config", "data-dir", "identity", "ca", "proxy", "tcp", "tls", "auth", "mtu", "agent", "peers"]
-    {
+    for name in [
+        "config", "data-dir", "identity", "ca", "proxy", "tcp", "tls", "auth", "mtu", "agent",
+        "peers",
+    ] {
         assert_eq!(find_check(&report, name)["status"], "ok", "{report}");
     }
     assert_eq!(find_check(&report, "egress")["status"], "warn", "{report}");
@@ -66,23 +96,35 @@ fn doctor_passes_without_disturbing_running_agent() {
         "{report}"
     );
     assert!(
-        find_check(&report, "identity")["message"].as_str().unwrap().contains(&site.agents[0].id),
+        find_check(&report, "identity")["message"]
+            .as_str()
+            .unwrap()
+            .contains(&site.agents[0].id),
         "{report}"
     );
-    assert!(find_check(&report, "tls")["duration_ms"].as_f64() > Some(0.0), "{report}");
+    assert!(
+        find_check(&report, "tls")["duration_ms"].as_f64() > Some(0.0),
+        "{report}"
+    );
 
     let text_output = run_doctor(&mut site, &[&url], &ca, &[]).assert_success();
     let answer = "ok       auth           the gateway accepted this agent's certificate";
     assert!(
-        text_output.stdout.contains(answer) && text_output.stdout.contains(&format!("Gateway {url}\n")),
+        text_output.stdout.contains(answer)
+            && text_output.stdout.contains(&format!("Gateway {url}\n")),
         "{text_output:?}"
     );
     // The command created no files in the data directory, and did not open or replace a tunnel.
     assert_eq!(list_files(&site.agents[0].data_dir()), before);
     let new_log = site.agents[0].process.log().split_off(log.len());
     // Other tests may keep the host's CPU busy.
-    let has_warning = new_log.lines().any(|line| line.contains("WARN") && !line.contains("high CPU usage"));
-    assert!(!new_log.contains("tunnel closed") && !has_warning, "{new_log}");
+    let has_warning = new_log
+        .lines()
+        .any(|line| line.contains("WARN") && !line.contains("high CPU usage"));
+    assert!(
+        !new_log.contains("tunnel closed") && !has_warning,
+        "{new_log}"
+    );
     assert_eq!(site.member(&site.agents[0].id)["tunnels"], 2);
     drop(open);
 }
@@ -95,21 +137,45 @@ fn doctor_reports_wrong_ca_certificate() {
     let ca = other.ca_path();
     // An enrolled agent also trusts the CA that it received at enrollment. A new agent has only `--ca`.
     let data = site.path("new");
-    let new = ["--data-dir", data.to_str().unwrap(), "--token", &site.create_token(&[]), "--output", "json"]
-        .map(String::from);
+    let new = [
+        "--data-dir",
+        data.to_str().unwrap(),
+        "--token",
+        &site.create_token(&[]),
+        "--output",
+        "json",
+    ]
+    .map(String::from);
     let mut command = warren();
-    let answer =
-        CliOutput::from(command.args(["doctor", "--gateway", &url, "--ca", &ca]).args(new).output().unwrap());
+    let answer = CliOutput::from(
+        command
+            .args(["doctor", "--gateway", &url, "--ca", &ca])
+            .args(new)
+            .output()
+            .unwrap(),
+    );
     assert_eq!(answer.code, 4, "{answer:?}");
     let report = parse_report(&answer);
     let tls = find_check(&report, "tls");
     assert_eq!(tls["status"], "failed", "{report}");
-    assert!(tls["message"].as_str().unwrap().contains("Warren gateway CA"), "{report}");
+    assert!(
+        tls["message"]
+            .as_str()
+            .unwrap()
+            .contains("Warren gateway CA"),
+        "{report}"
+    );
     assert!(tls["hint"].as_str().unwrap().contains("--ca"), "{report}");
-    assert!(!data.exists() && !answer.stdout.contains("eyJ"), "{answer:?}");
+    assert!(
+        !data.exists() && !answer.stdout.contains("eyJ"),
+        "{answer:?}"
+    );
 
     let enrolled = run_doctor(&mut site, &[&url], &ca, &["--output", "json"]).assert_success();
-    assert!(parse_report(&enrolled)["ok"] == true, "the CA from enrollment is trusted: {enrolled:?}");
+    assert!(
+        parse_report(&enrolled)["ok"] == true,
+        "the CA from enrollment is trusted: {enrolled:?}"
+    );
 }
 
 #[test]
@@ -121,9 +187,15 @@ fn doctor_reports_unreachable_gateway_at_tcp_check() {
     let answer = run_doctor(&mut site, &[&url], &ca, &[]);
     assert_eq!(answer.code, 4, "{answer:?}");
     assert!(answer.stdout.contains("failed   tcp  "), "{answer:?}");
-    assert!(answer.stdout.contains("hint: check that the gateway is running"), "{answer:?}");
     assert!(
-        answer.stderr.starts_with("error: ") && answer.stderr.contains(&format!(" failed: tcp ({url})")),
+        answer
+            .stdout
+            .contains("hint: check that the gateway is running"),
+        "{answer:?}"
+    );
+    assert!(
+        answer.stderr.starts_with("error: ")
+            && answer.stderr.contains(&format!(" failed: tcp ({url})")),
         "{answer:?}"
     );
 }
@@ -138,41 +210,88 @@ fn doctor_reports_revoked_agent_and_refusing_target() {
         let answer = run_doctor(&mut site, &[&url], &ca, &["--output", "json"]);
         let report = parse_report(&answer);
         let down = |check: &Value| check["name"] == "target" && check["status"] == "failed";
-        report["checks"].as_array()?.iter().any(down).then_some(answer)
+        report["checks"]
+            .as_array()?
+            .iter()
+            .any(down)
+            .then_some(answer)
     });
     assert_eq!(answer.code, 1, "{answer:?}");
-    assert_eq!(find_check(&parse_report(&answer), "target")["subject"], "refusing");
+    assert_eq!(
+        find_check(&parse_report(&answer), "target")["subject"],
+        "refusing"
+    );
 
     // Check a target that is given only by the quick start flags.
     let quick = target::refusing();
     let host = quick.ip().to_string();
     let port = quick.port().to_string();
-    let answer = run_doctor(&mut site, &[&url], &ca, &["--app-host", &host, "--app-port", &port]);
+    let answer = run_doctor(
+        &mut site,
+        &[&url],
+        &ca,
+        &["--app-host", &host, "--app-port", &port],
+    );
     assert_eq!(answer.code, 1, "{answer:?}");
-    assert!(answer.stdout.contains(&format!("failed   target         {quick} refused")), "{answer:?}");
+    assert!(
+        answer
+            .stdout
+            .contains(&format!("failed   target         {quick} refused")),
+        "{answer:?}"
+    );
 
     let id = site.agents[0].id.clone();
-    site.run(&["agents", "revoke", &id, "--force"]).assert_success();
-    let (answer, _) = eventually("the gateway rejects the agent", Duration::from_secs(10), || {
-        let answer = run_doctor(&mut site, &[&url], &ca, &[]);
-        answer.stdout.contains("failed   auth").then_some(answer)
-    });
-    assert!(answer.code == 1 && answer.stdout.contains("403"), "{answer:?}");
-    assert!(answer.stdout.contains("enroll with a new token"), "{answer:?}");
+    site.run(&["agents", "revoke", &id, "--force"])
+        .assert_success();
+    let (answer, _) = eventually(
+        "the gateway rejects the agent",
+        Duration::from_secs(10),
+        || {
+            let answer = run_doctor(&mut site, &[&url], &ca, &[]);
+            answer.stdout.contains("failed   auth").then_some(answer)
+        },
+    );
+    assert!(
+        answer.code == 1 && answer.stdout.contains("403"),
+        "{answer:?}"
+    );
+    assert!(
+        answer.stdout.contains("enroll with a new token"),
+        "{answer:?}"
+    );
 }
 
 #[test]
 fn doctor_reports_all_config_errors_together() {
     let mut command = warren();
-    let answer = command.args(["doctor", "--gateway", "http://x", "--peer-listen", "nope", "-o", "json"]);
+    let answer = command.args([
+        "doctor",
+        "--gateway",
+        "http://x",
+        "--peer-listen",
+        "nope",
+        "-o",
+        "json",
+    ]);
     let answer = CliOutput::from(answer.output().unwrap());
     assert_eq!(answer.code, 2, "{answer:?}");
     let report = parse_report(&answer);
     let message = find_check(&report, "config")["message"].as_str().unwrap();
-    assert!(message.contains("http://x") && message.contains("peer_listen"), "{report}");
+    assert!(
+        message.contains("http://x") && message.contains("peer_listen"),
+        "{report}"
+    );
 
     let (reader, closed_pipe) = std::io::pipe().unwrap();
     drop(reader);
-    let unread = warren().args(["doctor", "--gateway", "http://x"]).stdout(closed_pipe).output().unwrap();
-    assert_eq!(unread.status.code(), Some(2), "a closed stdout keeps the exit code: {unread:?}");
+    let unread = warren()
+        .args(["doctor", "--gateway", "http://x"])
+        .stdout(closed_pipe)
+        .output()
+        .unwrap();
+    assert_eq!(
+        unread.status.code(),
+        Some(2),
+        "a closed stdout keeps the exit code: {unread:?}"
+    );
 }

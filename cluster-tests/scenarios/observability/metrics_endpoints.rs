@@ -8,10 +8,16 @@ use warren_testkit::{Site, caller, eventually, http, ports, target};
 fn documented_metrics() -> BTreeSet<String> {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let readme = fs::read_to_string(readme).unwrap();
-    let rows = readme.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
-    rows.filter(|(_, rest)| ["gauge", "counter", "histogram"].iter().any(|kind| rest.starts_with(kind)))
-        .map(|(name, _)| name.to_owned())
-        .collect()
+    let rows = readme
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    rows.filter(|(_, rest)| {
+        ["gauge", "counter", "histogram"]
+            .iter()
+            .any(|kind| rest.starts_with(kind))
+    })
+    .map(|(name, _)| name.to_owned())
+    .collect()
 }
 
 #[test]
@@ -19,7 +25,8 @@ fn exported_metrics_match_documentation() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
-    let refusing = site.create_resource_with("refusing", target::refusing(), &["--when-down", "accept"]);
+    let refusing =
+        site.create_resource_with("refusing", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::closes_without_data(refusing));
     let gateway = site.gateway.address("metrics");
     let agent = site.agents[0].process.address("metrics");
@@ -28,7 +35,8 @@ fn exported_metrics_match_documentation() {
         let text = http::metrics(gateway);
         let ended = |result| http::sum_samples(&text, "warren_gateway_sessions_total", result);
         let revision = http::sum_samples(&text, "warren_gateway_config_revision", "site");
-        let has_ended = ended("closed") + ended("caller_disconnected") >= 1.0 && ended("refused") >= 1.0;
+        let has_ended =
+            ended("closed") + ended("caller_disconnected") >= 1.0 && ended("refused") >= 1.0;
         let is_connected = http::sum_samples(&text, "warren_gateway_tunnels", "site") == 2.0
             && http::metric_names(&text).contains(&"warren_tunnel_rtt_seconds");
         (has_ended && is_connected && revision == 2.0).then_some(())
@@ -43,10 +51,23 @@ fn exported_metrics_match_documentation() {
                 "{name} is exported but missing from docs/reference/metrics.md"
             );
         }
-        assert!(http::sum_samples(text, "process_resident_memory_bytes", "") > 1e6, "{text}");
-        assert_eq!(http::sum_samples(text, "warren_build_info", "version"), 1.0, "{text}");
-        assert!(http::sum_samples(text, "warren_data_dir_available_bytes", "") > 0.0, "{text}");
-        assert!(http::sum_samples(text, "warren_tunnel_frames_total", "in") > 0.0, "{text}");
+        assert!(
+            http::sum_samples(text, "process_resident_memory_bytes", "") > 1e6,
+            "{text}"
+        );
+        assert_eq!(
+            http::sum_samples(text, "warren_build_info", "version"),
+            1.0,
+            "{text}"
+        );
+        assert!(
+            http::sum_samples(text, "warren_data_dir_available_bytes", "") > 0.0,
+            "{text}"
+        );
+        assert!(
+            http::sum_samples(text, "warren_tunnel_frames_total", "in") > 0.0,
+            "{text}"
+        );
     }
     for name in [
         "warren_gateway_tunnels",
@@ -61,7 +82,10 @@ fn exported_metrics_match_documentation() {
         "warren_tunnel_opens_total",
         "warren_tunnel_rtt_seconds",
     ] {
-        assert!(http::metric_names(&scrapes[0]).contains(&name), "{name} of the gateway");
+        assert!(
+            http::metric_names(&scrapes[0]).contains(&name),
+            "{name} of the gateway"
+        );
     }
     for name in [
         "warren_agent_info",
@@ -79,24 +103,43 @@ fn exported_metrics_match_documentation() {
         "warren_group_voters",
         "warren_group_has_quorum",
     ] {
-        assert!(http::metric_names(&scrapes[1]).contains(&name), "{name} of the agent");
+        assert!(
+            http::metric_names(&scrapes[1]).contains(&name),
+            "{name} of the agent"
+        );
     }
-    assert_eq!(http::sum_samples(&scrapes[0], "warren_gateway_tunnels", "site"), 2.0);
+    assert_eq!(
+        http::sum_samples(&scrapes[0], "warren_gateway_tunnels", "site"),
+        2.0
+    );
     assert_eq!(
         http::sum_samples(&scrapes[0], "warren_gateway_agents", "status=\"active\""),
         1.0,
         "{}",
         scrapes[0]
     );
-    assert_eq!(http::sum_samples(&scrapes[1], "warren_agent_tunnels", ""), 2.0);
     assert_eq!(
-        http::sum_samples(&scrapes[1], "warren_agent_info", "group=\"site\",agent=\"agent-1\""),
+        http::sum_samples(&scrapes[1], "warren_agent_tunnels", ""),
+        2.0
+    );
+    assert_eq!(
+        http::sum_samples(
+            &scrapes[1],
+            "warren_agent_info",
+            "group=\"site\",agent=\"agent-1\""
+        ),
         1.0,
         "{}",
         scrapes[1]
     );
-    assert_eq!(http::sum_samples(&scrapes[1], "warren_raft_is_leader", ""), 1.0);
-    assert_eq!(http::sum_samples(&scrapes[1], "warren_group_config_revision", ""), 2.0);
+    assert_eq!(
+        http::sum_samples(&scrapes[1], "warren_raft_is_leader", ""),
+        1.0
+    );
+    assert_eq!(
+        http::sum_samples(&scrapes[1], "warren_group_config_revision", ""),
+        2.0
+    );
     for address in [gateway, agent] {
         for path in ["/livez", "/readyz"] {
             assert_eq!(http::get(address, path).unwrap().0, 200, "{path}");
@@ -112,34 +155,63 @@ fn agent_is_ready_only_while_it_can_serve() {
     let path = |name: &str| site.path(name).to_str().unwrap().to_owned();
     let token = site.create_token(&[]);
     let args: Vec<String> = [
-        ["agent", "--peer-listen", "127.0.0.1:0", "--metrics", &metrics.to_string()],
-        ["--data-dir", &path("late/data"), "--token", &token, "--name=late"],
+        [
+            "agent",
+            "--peer-listen",
+            "127.0.0.1:0",
+            "--metrics",
+            &metrics.to_string(),
+        ],
+        [
+            "--data-dir",
+            &path("late/data"),
+            "--token",
+            &token,
+            "--name=late",
+        ],
     ]
     .concat()
     .into_iter()
     .map(String::from)
-    .chain(["--gateway".into(), site.url(), "--ca".into(), site.ca_path()])
+    .chain([
+        "--gateway".into(),
+        site.url(),
+        "--ca".into(),
+        site.ca_path(),
+    ])
     .collect();
     let status = |path| http::get(metrics, path).map_or(0, |(status, _)| status);
 
     site.kill_gateway();
     let mut agent = site.launch_agent("late", args, &[]);
-    eventually("the agent is live", Duration::from_secs(20), || (status("/livez") == 200).then_some(()));
+    eventually("the agent is live", Duration::from_secs(20), || {
+        (status("/livez") == 200).then_some(())
+    });
     let (_, body) = http::get(metrics, "/readyz").unwrap();
     assert_eq!(status("/readyz"), 503, "not enrolled, no gateway: {body}");
     assert!(body.starts_with("not ready: "), "{body}");
 
     site.restart_gateway();
     agent.process.wait_ready();
-    eventually("it is ready", Duration::from_secs(5), || (status("/readyz") == 200).then_some(()));
+    eventually("it is ready", Duration::from_secs(5), || {
+        (status("/readyz") == 200).then_some(())
+    });
 
     site.kill_gateway();
     agent.restart();
-    eventually("a member without a tunnel says so", Duration::from_secs(20), || {
-        let (status, body) = http::get(metrics, "/readyz").ok()?;
-        (status == 503 && body.contains("[no_tunnel]") && !body.contains("[not_joined]")).then_some(())
-    });
-    assert!(!agent.process.is_ready(), "the ready file also requires a tunnel");
+    eventually(
+        "a member without a tunnel says so",
+        Duration::from_secs(20),
+        || {
+            let (status, body) = http::get(metrics, "/readyz").ok()?;
+            (status == 503 && body.contains("[no_tunnel]") && !body.contains("[not_joined]"))
+                .then_some(())
+        },
+    );
+    assert!(
+        !agent.process.is_ready(),
+        "the ready file also requires a tunnel"
+    );
     site.restart_gateway();
     agent.process.wait_ready();
 }

@@ -17,16 +17,22 @@ const QUIET_PERIOD: Duration = Duration::from_secs(8);
 /// Waits for the webhook request with this number, counting from 1.
 fn wait_for_webhook(hook: &WebhookReceiver, number: usize, timeout: Duration) -> WebhookRequest {
     let what = format!("message {number}");
-    eventually(&what, timeout, || hook.requests().into_iter().nth(number - 1)).0
+    eventually(&what, timeout, || {
+        hook.requests().into_iter().nth(number - 1)
+    })
+    .0
 }
 
 /// Returns the unresponsive agents that the message lists under `list`, which is `firing` or `resolved`.
 fn unresponsive_agent_names(message: &WebhookRequest, list: &str) -> Vec<String> {
     let groups = message.json()["data"]["groups"].clone();
     let groups = groups.as_array().unwrap().clone();
-    let alerts = groups.iter().flat_map(|group| group[list].as_array().unwrap().clone());
+    let alerts = groups
+        .iter()
+        .flat_map(|group| group[list].as_array().unwrap().clone());
     let lost = alerts.filter(|alert| alert["type"] == "agent_not_responding");
-    lost.map(|alert| alert["name"].as_str().unwrap().to_owned()).collect()
+    lost.map(|alert| alert["name"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 #[test]
@@ -60,40 +66,80 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
     let killed = Instant::now();
     site.agents[1].process.kill();
     let message = wait_for_webhook(&ops, 1, NOTIFICATION_TIMEOUT);
-    let (email, _) =
-        eventually("an email arrives", NOTIFICATION_TIMEOUT, || mailbox.emails().first().cloned());
-    let elapsed = [message.received_at, email.received_at].map(|address| address.duration_since(killed));
-    println!("webhook after {:?}, mail after {:?}", elapsed[0], elapsed[1]);
+    let (email, _) = eventually("an email arrives", NOTIFICATION_TIMEOUT, || {
+        mailbox.emails().first().cloned()
+    });
+    let elapsed =
+        [message.received_at, email.received_at].map(|address| address.duration_since(killed));
+    println!(
+        "webhook after {:?}, mail after {:?}",
+        elapsed[0], elapsed[1]
+    );
     let event = message.json();
     assert_eq!(
         (&event["type"], &event["subject"]),
         (&"warren.alert.firing".into(), &"site".into()),
         "{event}"
     );
-    assert_eq!(unresponsive_agent_names(&message, "firing"), ["agent-2"], "{event}");
+    assert_eq!(
+        unresponsive_agent_names(&message, "firing"),
+        ["agent-2"],
+        "{event}"
+    );
     assert_eq!(event["id"], message.headers["webhook-id"]);
     assert!(message.headers["webhook-signature"].starts_with("v1,"));
-    assert_eq!(email.to, ["ann@x", "bob@x"], "an invalid recipient does not block the others");
-    assert!(email.text.contains("agent-2 is not responding"), "{}", email.text);
+    assert_eq!(
+        email.to,
+        ["ann@x", "bob@x"],
+        "an invalid recipient does not block the others"
+    );
+    assert!(
+        email.text.contains("agent-2 is not responding"),
+        "{}",
+        email.text
+    );
 
     // The third delivery attempt succeeds.
     wait_for_webhook(&flaky, 3, TIMEOUT);
     assert_holds("no duplicate is sent", QUIET_PERIOD, || {
-        (ops.requests().len(), flaky.requests().len(), mailbox.emails().len()) == (1, 3, 1)
+        (
+            ops.requests().len(),
+            flaky.requests().len(),
+            mailbox.emails().len(),
+        ) == (1, 3, 1)
     });
     let attempts = flaky.requests();
-    let ids: Vec<_> = attempts.iter().map(|posted| &posted.headers["webhook-id"]).collect();
-    assert!(ids.iter().all(|id| *id == ids[0]) && attempts[0].body == attempts[2].body, "{ids:?}");
+    let ids: Vec<_> = attempts
+        .iter()
+        .map(|posted| &posted.headers["webhook-id"])
+        .collect();
+    assert!(
+        ids.iter().all(|id| *id == ids[0]) && attempts[0].body == attempts[2].body,
+        "{ids:?}"
+    );
 
     let listed = site.run_json(&["notifications", "list"]);
-    let channel =
-        |name: &str| listed.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap().clone();
+    let channel = |name: &str| {
+        listed
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|one| one["name"] == name)
+            .unwrap()
+            .clone()
+    };
     assert!(
-        channel("mail")["last_error"].as_str().unwrap().contains("recipient gone@x was rejected"),
+        channel("mail")["last_error"]
+            .as_str()
+            .unwrap()
+            .contains("recipient gone@x was rejected"),
         "{listed}"
     );
     assert_eq!(
-        (&channel("hangs")["pending_groups"], &channel("ops")["pending_groups"]),
+        (
+            &channel("hangs")["pending_groups"],
+            &channel("ops")["pending_groups"]
+        ),
         (&1.into(), &0.into()),
         "{listed}"
     );
@@ -101,10 +147,15 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
     site.agents[1].restart();
     let message = wait_for_webhook(&ops, 2, TIMEOUT);
     assert_eq!(
-        (message.json()["type"].as_str(), unresponsive_agent_names(&message, "resolved").len()),
+        (
+            message.json()["type"].as_str(),
+            unresponsive_agent_names(&message, "resolved").len()
+        ),
         (Some("warren.alert.resolved"), 1)
     );
-    eventually("the resolution email arrives", TIMEOUT, || mailbox.emails().get(1).cloned());
+    eventually("the resolution email arrives", TIMEOUT, || {
+        mailbox.emails().get(1).cloned()
+    });
 
     // Neither a gateway restart nor a graceful agent shutdown causes a notification.
     site.wait_for_members(3);
@@ -118,9 +169,16 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
 
     let tested = site.run(&["notifications", "test", "ops"]).assert_success();
     assert!(tested.stdout.contains("ops"), "{}", tested.stdout);
-    assert_eq!(wait_for_webhook(&ops, 3, TIMEOUT).json()["type"], "warren.test");
+    assert_eq!(
+        wait_for_webhook(&ops, 3, TIMEOUT).json()["type"],
+        "warren.test"
+    );
     let refused = site.run(&["notifications", "test", "nobody"]);
-    assert!(refused.code != 0 && refused.stderr.contains("hangs, ops, weak"), "{}", refused.stderr);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("hangs, ops, weak"),
+        "{}",
+        refused.stderr
+    );
 }
 
 #[test]
@@ -131,9 +189,22 @@ fn two_gateways_notify_once_and_fail_over() {
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
     let file = postgres.data_dir().with_file_name("notify.yaml");
-    std::fs::write(&file, format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url())).unwrap();
-    let shared =
-        ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--config", file.to_str().unwrap()];
+    std::fs::write(
+        &file,
+        format!(
+            "notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n",
+            hook.url()
+        ),
+    )
+    .unwrap();
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+        "--config",
+        file.to_str().unwrap(),
+    ];
     let mut site = Site::builder().gateway_args(&shared).start();
     let other = ExtraGateway::start(&site, 2, &shared);
     // With two agents, the loss of quorum and the tie-break would cause notifications of their own.
@@ -141,44 +212,67 @@ fn two_gateways_notify_once_and_fail_over() {
         site.add_agent(name, &["--gateway", &other.url]);
     }
     site.wait_for_members(3);
-    assert_holds("nothing is wrong", QUIET_PERIOD, || hook.requests().is_empty());
+    assert_holds("nothing is wrong", QUIET_PERIOD, || {
+        hook.requests().is_empty()
+    });
 
     site.agents[1].process.kill();
     assert_eq!(
         unresponsive_agent_names(&wait_for_webhook(&hook, 1, NOTIFICATION_TIMEOUT), "firing"),
         ["agent-2"]
     );
-    assert_holds("only one gateway sends the alert", QUIET_PERIOD, || hook.requests().len() == 1);
+    assert_holds("only one gateway sends the alert", QUIET_PERIOD, || {
+        hook.requests().len() == 1
+    });
 
     // The resolution is sent once, regardless of which gateway sent the alert.
     site.kill_gateway();
     site.agents[1].restart();
     let message = wait_for_webhook(&hook, 2, TIMEOUT);
-    assert_eq!(unresponsive_agent_names(&message, "resolved"), ["agent-2"], "{}", message.body);
-    assert_holds("no duplicate is sent", QUIET_PERIOD, || hook.requests().len() == 2);
+    assert_eq!(
+        unresponsive_agent_names(&message, "resolved"),
+        ["agent-2"],
+        "{}",
+        message.body
+    );
+    assert_holds("no duplicate is sent", QUIET_PERIOD, || {
+        hook.requests().len() == 2
+    });
 }
 
 #[test]
 fn deleting_an_unreachable_resource_is_reported_as_a_deletion() {
     let hook = WebhookReceiver::start(&[]);
-    let file = format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url());
+    let file = format!(
+        "notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n",
+        hook.url()
+    );
     let real_timers = LaunchEnv::default().with_real_timers();
-    let mut site = Site::builder().gateway_config(&file).gateway_in(real_timers).start();
+    let mut site = Site::builder()
+        .gateway_config(&file)
+        .gateway_in(real_timers)
+        .start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     site.create_resource("typo", target::refusing());
     let alert = |list: &str| {
         let find = || {
             let events = hook.requests().into_iter().map(|posted| posted.json());
-            let mut alerts =
-                events.filter_map(|event| event["data"]["groups"][0][list].as_array().cloned()).flatten();
+            let mut alerts = events
+                .filter_map(|event| event["data"]["groups"][0][list].as_array().cloned())
+                .flatten();
             alerts.find(|alert| alert["type"] == "resource_down" && alert["name"] == "typo")
         };
         eventually(list, TIMEOUT, find).0
     };
     alert("firing");
 
-    site.run(&["resources", "delete", "typo", "--group", GROUP]).assert_success();
+    site.run(&["resources", "delete", "typo", "--group", GROUP])
+        .assert_success();
     assert_eq!(alert("resolved")["resolution"], "deleted");
-    assert!(hook.requests().iter().any(|posted| posted.body.contains("resource typo was deleted")));
+    assert!(
+        hook.requests()
+            .iter()
+            .any(|posted| posted.body.contains("resource typo was deleted"))
+    );
 }

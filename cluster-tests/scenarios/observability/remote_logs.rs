@@ -13,16 +13,26 @@ fn agent_log_is_readable_remotely_only_while_enabled() {
     site.wait_for_members(1);
     let log = site.run_json(&["agents", "logs", "agent-1"]);
     let lines = log["lines"].as_array().unwrap();
-    assert!(lines.iter().any(|line| line.as_str().unwrap().contains("joined the group")), "{log}");
+    assert!(
+        lines
+            .iter()
+            .any(|line| line.as_str().unwrap().contains("joined the group")),
+        "{log}"
+    );
     assert!(log["last_line"].as_u64() > Some(lines.len() as u64));
     assert_eq!(
-        site.run_json(&["agents", "logs", "agent-1", "--lines", "1"])["lines"].as_array().unwrap().len(),
+        site.run_json(&["agents", "logs", "agent-1", "--lines", "1"])["lines"]
+            .as_array()
+            .unwrap()
+            .len(),
         1
     );
 
     // `--debug` enables debug lines for the remote reader without changing the agent's local log.
-    let detailed =
-        || site.run_json(&["agents", "logs", "agent-1", "--lines", "1000", "--debug"])["lines"].to_string();
+    let detailed = || {
+        site.run_json(&["agents", "logs", "agent-1", "--lines", "1000", "--debug"])["lines"]
+            .to_string()
+    };
     let echo = site.create_resource("echo", target::echo());
     eventually("debug lines are returned", Duration::from_secs(15), || {
         caller::verify_echo(echo, 1).ok()?;
@@ -30,10 +40,15 @@ fn agent_log_is_readable_remotely_only_while_enabled() {
     });
     assert!(!site.agents[0].process.log().contains("session closed"));
     let short = site
-        .run(&["agents", "logs", "agent-1", "--lines", "1000", "--level", "info"])
+        .run(&[
+            "agents", "logs", "agent-1", "--lines", "1000", "--level", "info",
+        ])
         .assert_success()
         .stdout;
-    assert!(short.contains(" INFO ") && !short.contains(" DEBUG "), "{short}");
+    assert!(
+        short.contains(" INFO ") && !short.contains(" DEBUG "),
+        "{short}"
+    );
 
     fs::write(&file, "remote_logs: false\n").unwrap();
     site.agents[0].process.send_sighup();
@@ -41,5 +56,8 @@ fn agent_log_is_readable_remotely_only_while_enabled() {
         let refused = site.run(&["agents", "logs", "agent-1"]);
         (refused.code != 0).then_some(refused)
     });
-    assert!(refused.code == 3 && refused.stderr.contains("remote log access is disabled"), "{refused:?}");
+    assert!(
+        refused.code == 3 && refused.stderr.contains("remote log access is disabled"),
+        "{refused:?}"
+    );
 }

@@ -30,7 +30,9 @@ fn check(address: SocketAddr, bytes: &[u8]) {
 
 fn rejections(gateway: SocketAddr, agent: SocketAddr) -> Vec<String> {
     let text = http::metrics(gateway) + &http::metrics(agent);
-    let counted = text.lines().filter(|line| line.contains("_rejected_total{") && !line.ends_with(" 0"));
+    let counted = text
+        .lines()
+        .filter(|line| line.contains("_rejected_total{") && !line.ends_with(" 0"));
     counted.map(str::to_owned).collect()
 }
 
@@ -48,7 +50,11 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
     let web = create("web", http_app::mirror(), &["--http", "on"]);
     let banner = create("banner", target::greeter("hello"), &[]);
     let private = create("private", echo, &["--callers", "192.0.2.0/24"]);
-    let unserved = create("unserved", echo, &["--agents", "nobody", "--when-down", "accept"]);
+    let unserved = create(
+        "unserved",
+        echo,
+        &["--agents", "nobody", "--when-down", "accept"],
+    );
 
     let created = site.run_json(&["callers", "create", "lb", "--allow", "site/*"]);
     let url = site.url();
@@ -68,21 +74,39 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
         "site/sqlserver",
         "site/ldap",
     ];
-    let mut connect =
-        Process::start("connect", &site.path("connect"), &args.map(String::from), &LaunchEnv::default());
+    let mut connect = Process::start(
+        "connect",
+        &site.path("connect"),
+        &args.map(String::from),
+        &LaunchEnv::default(),
+    );
     let ready = connect.wait_ready();
     // It prints its endpoints after it has written the ready file.
     eventually("the endpoints are printed", TIMEOUT, || {
         let log = connect.log();
-        args[7..].iter().all(|resource| log.contains(*resource)).then_some(())
+        args[7..]
+            .iter()
+            .all(|resource| log.contains(*resource))
+            .then_some(())
     });
     let local = ready["endpoints"].as_array().unwrap().iter();
-    let local = local.map(|endpoint| endpoint["listen"].as_str().unwrap().parse::<SocketAddr>().unwrap());
+    let local = local.map(|endpoint| {
+        endpoint["listen"]
+            .as_str()
+            .unwrap()
+            .parse::<SocketAddr>()
+            .unwrap()
+    });
 
     let main = site.listen_addr();
     let peer = site.agents[0].process.address("peer");
-    let metrics = [site.gateway.address("metrics"), site.agents[0].process.address("metrics")];
-    let mut ports = vec![main, peer, metrics[0], metrics[1], tcp, web, postgres, mysql, sqlserver, ldap];
+    let metrics = [
+        site.gateway.address("metrics"),
+        site.agents[0].process.address("metrics"),
+    ];
+    let mut ports = vec![
+        main, peer, metrics[0], metrics[1], tcp, web, postgres, mysql, sqlserver, ldap,
+    ];
     ports.extend(local);
     let logs = || [&site.gateway, &site.agents[0].process, &connect].map(Process::log);
     let audit = site.run_json(&["audit", "list"]);
@@ -96,7 +120,10 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
 
     let credentials = AgentCredentials::load(&site.agents[0].data_dir());
     for _ in 0..5 {
-        ports.iter().chain(&[banner, private, unserved]).for_each(|port| check(*port, b""));
+        ports
+            .iter()
+            .chain(&[banner, private, unserved])
+            .for_each(|port| check(*port, b""));
         for port in [main, postgres] {
             let mut socket = caller::connect(port).unwrap();
             socket.write_all(SSL_REQUEST).unwrap();
@@ -110,7 +137,9 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
             (sqlserver, "tds/8.0"),
             (ldap, "ldap"),
         ] {
-            credentials.connect(port, "127.0.0.1", alpn).unwrap_or_else(|error| panic!("{alpn}: {error}"));
+            credentials
+                .connect(port, "127.0.0.1", alpn)
+                .unwrap_or_else(|error| panic!("{alpn}: {error}"));
         }
     }
     settle();
@@ -123,12 +152,24 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
     settle();
 
     for (before, after) in before.iter().zip(logs()) {
-        let is_about_a_client =
-            |line: &&str| ["session", "caller", "reject", "site/"].iter().any(|word| line.contains(word));
-        traces.extend(after[before.len()..].lines().filter(is_about_a_client).map(str::to_owned));
+        let is_about_a_client = |line: &&str| {
+            ["session", "caller", "reject", "site/"]
+                .iter()
+                .any(|word| line.contains(word))
+        };
+        traces.extend(
+            after[before.len()..]
+                .lines()
+                .filter(is_about_a_client)
+                .map(str::to_owned),
+        );
     }
     traces.extend(
-        site.run_json(&["sessions", "list", "--failed"]).as_array().unwrap().iter().map(Value::to_string),
+        site.run_json(&["sessions", "list", "--failed"])
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(Value::to_string),
     );
     assert!(traces.is_empty(), "{}", traces.join("\n"));
     assert_eq!(site.run_json(&["audit", "list"]), audit);

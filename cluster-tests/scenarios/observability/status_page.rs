@@ -22,11 +22,18 @@ fn agent_status_page_works_while_gateway_is_down() {
     }
     site.wait_for_members(2);
     let echo = site.create_resource("echo", target::echo());
-    let unreachable = site.create_resource_with("gone", target::refusing(), &["--when-down", "accept"]);
+    let unreachable =
+        site.create_resource_with("gone", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::open_echo(unreachable).is_err());
     let _open_session = caller::open_echo(echo).unwrap();
-    let pages = [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
-    let mut script = browser.args(&pages).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let pages =
+        [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
+    let mut script = browser
+        .args(&pages)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     for line in BufReader::new(script.stdout.take().unwrap()).lines() {
         match line.unwrap().as_str() {
             "kill the gateway" => site.kill_gateway(),
@@ -36,5 +43,9 @@ fn agent_status_page_works_while_gateway_is_down() {
         }
     }
     let output = script.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

@@ -36,7 +36,10 @@ fn newest_trace_id(site: &Site, resource: &str) -> String {
 
 /// Returns the service and name of each span, sorted.
 fn span_names(spans: &[Span]) -> Vec<(&str, &str)> {
-    let mut values: Vec<_> = spans.iter().map(|span| (span.service.as_str(), span.name.as_str())).collect();
+    let mut values: Vec<_> = spans
+        .iter()
+        .map(|span| (span.service.as_str(), span.name.as_str()))
+        .collect();
     values.sort_unstable();
     values
 }
@@ -52,7 +55,10 @@ fn wait_for_spans(collector: &Collector, trace: &str, expected: &[(&str, &str)])
 }
 
 fn find_span<'a>(spans: &'a [Span], service: &str, name: &str) -> &'a Span {
-    spans.iter().find(|span| (span.service.as_str(), span.name.as_str()) == (service, name)).unwrap()
+    spans
+        .iter()
+        .find(|span| (span.service.as_str(), span.name.as_str()) == (service, name))
+        .unwrap()
 }
 
 #[test]
@@ -74,10 +80,31 @@ fn session_produces_one_trace_across_gateway_and_agent() {
     let agent_session = find_span(&spans, "warren-agent", "session");
     let dial = find_span(&spans, "warren-agent", "dial");
     let parents = [root, attempt, agent_session, dial].map(|span| span.parent.clone());
-    assert_eq!(parents, [String::new(), root.id.clone(), attempt.id.clone(), agent_session.id.clone()]);
+    assert_eq!(
+        parents,
+        [
+            String::new(),
+            root.id.clone(),
+            attempt.id.clone(),
+            agent_session.id.clone()
+        ]
+    );
     let kinds = [root, attempt, agent_session, dial].map(|span| span.kind);
-    assert_eq!(kinds, [SpanKind::Server, SpanKind::Client, SpanKind::Server, SpanKind::Client]);
-    assert!(spans.iter().all(|span| span.start_ns <= span.end_ns && !span.is_error), "{spans:#?}");
+    assert_eq!(
+        kinds,
+        [
+            SpanKind::Server,
+            SpanKind::Client,
+            SpanKind::Server,
+            SpanKind::Client
+        ]
+    );
+    assert!(
+        spans
+            .iter()
+            .all(|span| span.start_ns <= span.end_ns && !span.is_error),
+        "{spans:#?}"
+    );
     assert_eq!(root.attributes["warren.resource.name"], "echo");
     // "are you there?" and "twelve bytes".
     assert_eq!(
@@ -88,23 +115,41 @@ fn session_produces_one_trace_across_gateway_and_agent() {
         ("26", "26")
     );
     assert_eq!(root.attributes["warren.agent.id"], site.agents[0].id);
-    assert_eq!(agent_session.resource["service.instance.id"], site.agents[0].id);
     assert_eq!(
-        (&*agent_session.resource["warren.group.name"], &*agent_session.resource["warren.agent.name"]),
+        agent_session.resource["service.instance.id"],
+        site.agents[0].id
+    );
+    assert_eq!(
+        (
+            &*agent_session.resource["warren.group.name"],
+            &*agent_session.resource["warren.agent.name"]
+        ),
         ("site", "agent-1")
     );
     assert_eq!(dial.attributes["server.address"], "127.0.0.1");
 
     let details = site.run_json(&["sessions", "show", &trace]);
     assert_eq!(details["trace_id"], trace.as_str());
-    assert_eq!(site.run(&["sessions", "show", &trace.replace(|_: char| true, "0")]).code, 1);
+    assert_eq!(
+        site.run(&["sessions", "show", &trace.replace(|_: char| true, "0")])
+            .code,
+        1
+    );
 
     // Both processes report a failed session as an error.
-    let refused = site.create_resource_with("refused", target::refusing(), &["--when-down", "accept"]);
+    let refused =
+        site.create_resource_with("refused", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::closes_without_data(refused));
-    let spans = wait_for_spans(&collector, &newest_trace_id(&site, "refused"), &SESSION_SPANS);
+    let spans = wait_for_spans(
+        &collector,
+        &newest_trace_id(&site, "refused"),
+        &SESSION_SPANS,
+    );
     assert!(spans.iter().all(|span| span.is_error), "{spans:#?}");
-    assert_eq!(find_span(&spans, "warren-agent", "dial").attributes["error.type"], "refused");
+    assert_eq!(
+        find_span(&spans, "warren-agent", "dial").attributes["error.type"],
+        "refused"
+    );
 
     // A process flushes its remaining spans when it exits.
     caller::verify_echo(echo, 10).unwrap();
@@ -131,17 +176,30 @@ fn collector_outage_does_not_affect_sessions_and_export_resumes() {
         for span in collector.spans() {
             traces.entry(span.trace.clone()).or_default().push(span);
         }
-        traces.into_values().map(|spans| span_names(&spans) == SESSION_SPANS).collect::<Vec<_>>()
+        traces
+            .into_values()
+            .map(|spans| span_names(&spans) == SESSION_SPANS)
+            .collect::<Vec<_>>()
     };
-    let arrived =
-        || Some(traces(&collector)).filter(|all| all.len() > 5 && all.iter().all(|is_complete| *is_complete));
+    let arrived = || {
+        Some(traces(&collector))
+            .filter(|all| all.len() > 5 && all.iter().all(|is_complete| *is_complete))
+    };
     let (sampled, _) = eventually("the sampled traces are complete", TIMEOUT, arrived);
-    assert!(sampled.len() < 35, "{} of 40 are not about a half", sampled.len());
+    assert!(
+        sampled.len() < 35,
+        "{} of 40 are not about a half",
+        sampled.len()
+    );
 
     drop(collector);
     let exported = |site: &mut Site, result: &str| {
         let metrics = http::metrics(site.gateway.address("metrics"));
-        http::sum_samples(&metrics, "warren_otlp_spans_total", &format!("result=\"{result}\""))
+        http::sum_samples(
+            &metrics,
+            "warren_otlp_spans_total",
+            &format!("result=\"{result}\""),
+        )
     };
     let before = exported(&mut site, "exported");
     let failure_message = "trace export failed";
@@ -159,10 +217,21 @@ fn collector_outage_does_not_affect_sessions_and_export_resumes() {
     let collector = Collector::start_at(address);
     eventually("spans arrive again", TIMEOUT, || {
         open(2);
-        (traces(&collector).iter().filter(|is_complete| **is_complete).count() > 5).then_some(())
+        (traces(&collector)
+            .iter()
+            .filter(|is_complete| **is_complete)
+            .count()
+            > 5)
+        .then_some(())
     });
-    eventually("both processes log the recovery", TIMEOUT, || both_logged(&site, recovery_message));
-    assert_eq!(site.gateway.log().matches(failure_message).count(), 1, "the failure is logged once");
+    eventually("both processes log the recovery", TIMEOUT, || {
+        both_logged(&site, recovery_message)
+    });
+    assert_eq!(
+        site.gateway.log().matches(failure_message).count(),
+        1,
+        "the failure is logged once"
+    );
     assert!(exported(&mut site, "exported") > before);
     assert_eq!(exported(&mut site, "dropped"), 0.0);
 }
@@ -179,26 +248,42 @@ fn export_uses_configured_ca_and_authorization_header() {
     let header = format!("authorization=@{token}");
     // At this log level, libraries would log the headers if they ever did.
     let verbose = ["--log", "debug,h2=trace,hyper=trace,tonic=trace"];
-    let flags = ["--otlp-endpoint", &url, "--otlp-ca", &ca, "--otlp-header", &header];
-    let mut site = Site::builder().gateway_args(&flags).gateway_args(&verbose).start();
+    let flags = [
+        "--otlp-endpoint",
+        &url,
+        "--otlp-ca",
+        &ca,
+        "--otlp-header",
+        &header,
+    ];
+    let mut site = Site::builder()
+        .gateway_args(&flags)
+        .gateway_args(&verbose)
+        .start();
     let place = LaunchEnv::default()
         .with_env("WARREN_OTLP_ENDPOINT", &url)
         .with_env("WARREN_OTLP_CA", &ca)
-        .with_env("WARREN_OTLP_HEADERS", "authorization=Bearer%20hush-of-agent");
+        .with_env(
+            "WARREN_OTLP_HEADERS",
+            "authorization=Bearer%20hush-of-agent",
+        );
     site.add_agent_in(&place, "agent-1", &verbose);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
     let open = || caller::verify_echo(echo, 100).unwrap();
     open();
     wait_for_spans(&collector, &newest_trace_id(&site, "echo"), &SESSION_SPANS);
-    let values =
-        ["warren-gateway", "warren-agent"].map(|service| collector.last_authorization(service).unwrap());
+    let values = ["warren-gateway", "warren-agent"]
+        .map(|service| collector.last_authorization(service).unwrap());
     assert_eq!(values, ["Bearer hush-1", "Bearer hush-of-agent"]);
 
     std::fs::write(&token, "Bearer hush-2\n").unwrap();
     open();
     wait_for_spans(&collector, &newest_trace_id(&site, "echo"), &SESSION_SPANS);
-    assert_eq!(collector.last_authorization("warren-gateway").unwrap(), "Bearer hush-2");
+    assert_eq!(
+        collector.last_authorization("warren-gateway").unwrap(),
+        "Bearer hush-2"
+    );
 
     // An agent that trusts only the system's roots, which do not include the collector's.
     let other = path("other.pem");
@@ -211,21 +296,31 @@ fn export_uses_configured_ca_and_authorization_header() {
     site.wait_for_members(2);
     eventually("the second agent logs the export failure", TIMEOUT, || {
         open();
-        site.agents[1].process.log().contains("trace export failed").then_some(())
+        site.agents[1]
+            .process
+            .log()
+            .contains("trace export failed")
+            .then_some(())
     });
     let log = site.agents[1].process.log();
     assert!(log.contains("signed by an untrusted CA"), "{log}");
-    assert!(
-        collector
-            .spans()
-            .iter()
-            .all(|span| span.resource.get("warren.agent.name").is_none_or(|name| name == "agent-1"))
-    );
+    assert!(collector.spans().iter().all(|span| {
+        span.resource
+            .get("warren.agent.name")
+            .is_none_or(|name| name == "agent-1")
+    }));
 
     for process in [&site.gateway, &site.agents[0].process] {
         let log = process.log();
-        assert!(log.contains("TRACE h2") || log.contains("TRACE hyper"), "library logs are enabled");
-        assert!(!log.contains("hush"), "a secret in the log of {}", process.pid());
+        assert!(
+            log.contains("TRACE h2") || log.contains("TRACE hyper"),
+            "library logs are enabled"
+        );
+        assert!(
+            !log.contains("hush"),
+            "a secret in the log of {}",
+            process.pid()
+        );
     }
     // A config error about a secret header is reported with the other errors, and omits the value.
     let wrong = [
@@ -242,7 +337,11 @@ fn export_uses_configured_ca_and_authorization_header() {
     let answer = site.run(&wrong);
     assert_eq!(answer.code, 2, "{}", answer.stderr);
     for values in ["3 errors", "listen:", "otlp.ca:", "--otlp-header[0]:"] {
-        assert!(answer.stderr.contains(values) && !answer.stderr.contains("hush"), "{}", answer.stderr);
+        assert!(
+            answer.stderr.contains(values) && !answer.stderr.contains("hush"),
+            "{}",
+            answer.stderr
+        );
     }
 }
 
@@ -254,21 +353,46 @@ fn forwarded_session_produces_one_trace() {
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
     let url = collector.url();
-    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--otlp-endpoint", &url];
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+        "--otlp-endpoint",
+        &url,
+    ];
     let mut site = Site::builder().gateway_args(&shared).start();
     site.add_agent("agent-1", &["--otlp-endpoint", &url]);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
 
     let dir = site.path("gateway-2");
-    let own = ["gateway", "--listen", "127.0.0.1:0", "--ingress-host", "127.0.0.2", "--data-dir"];
+    let own = [
+        "gateway",
+        "--listen",
+        "127.0.0.1:0",
+        "--ingress-host",
+        "127.0.0.2",
+        "--data-dir",
+    ];
     let data = dir.join("data");
     let data = data.to_str().unwrap();
-    let args = own.iter().chain([&data]).chain(&shared).map(ToString::to_string);
-    let mut other = Process::start("gateway-2", &dir, &args.collect::<Vec<_>>(), &LaunchEnv::default());
+    let args = own
+        .iter()
+        .chain([&data])
+        .chain(&shared)
+        .map(ToString::to_string);
+    let mut other = Process::start(
+        "gateway-2",
+        &dir,
+        &args.collect::<Vec<_>>(),
+        &LaunchEnv::default(),
+    );
     other.wait_ready();
     let second_gateway = (std::net::Ipv4Addr::new(127, 0, 0, 2), echo.port()).into();
-    eventually("the second gateway serves the resource", TIMEOUT, || caller::open_echo(second_gateway).ok());
+    eventually("the second gateway serves the resource", TIMEOUT, || {
+        caller::open_echo(second_gateway).ok()
+    });
     caller::verify_echo(second_gateway, 100).unwrap();
 
     let trace = newest_trace_id(&site, "echo");
@@ -283,12 +407,23 @@ fn forwarded_session_produces_one_trace() {
     let spans = wait_for_spans(&collector, &trace, &expected);
     // The chain of spans from the dial back to the caller's connection.
     let mut chain = vec![find_span(&spans, "warren-agent", "dial")];
-    while let Some(parent) = spans.iter().find(|span| span.id == chain[chain.len() - 1].parent) {
+    while let Some(parent) = spans
+        .iter()
+        .find(|span| span.id == chain[chain.len() - 1].parent)
+    {
         chain.push(parent);
     }
     let names: Vec<_> = chain.iter().map(|span| span.name.as_str()).collect();
-    assert_eq!(names, ["dial", "session", "attempt", "session", "forward", "session"]);
-    let gateways: BTreeSet<_> = chain[2..].iter().map(|span| &span.resource["service.instance.id"]).collect();
+    assert_eq!(
+        names,
+        [
+            "dial", "session", "attempt", "session", "forward", "session"
+        ]
+    );
+    let gateways: BTreeSet<_> = chain[2..]
+        .iter()
+        .map(|span| &span.resource["service.instance.id"])
+        .collect();
     assert_eq!(gateways.len(), 2, "{spans:#?}");
     assert_eq!(chain[5].parent, "");
 }

@@ -34,15 +34,20 @@ fn received(hook: &WebhookReceiver) -> Vec<Value> {
 
 /// Returns the types of the received events, except for group state changes, whose number depends on timing.
 fn received_types(hook: &WebhookReceiver) -> Vec<String> {
-    let types =
-        received(hook).into_iter().map(|event| event["type"].as_str().unwrap().replace("warren.", ""));
+    let types = received(hook)
+        .into_iter()
+        .map(|event| event["type"].as_str().unwrap().replace("warren.", ""));
     types.filter(|kind| kind != "group.state_changed").collect()
 }
 
 fn wait_for_event(hook: &WebhookReceiver, kind: &str, state: &str) -> Value {
-    let matches =
-        |event: &Value| event["type"] == format!("warren.{kind}") && event["data"]["state"] == state;
-    eventually(&format!("{kind} ({state}) arrives"), TIMEOUT, || received(hook).into_iter().find(matches)).0
+    let matches = |event: &Value| {
+        event["type"] == format!("warren.{kind}") && event["data"]["state"] == state
+    };
+    eventually(&format!("{kind} ({state}) arrives"), TIMEOUT, || {
+        received(hook).into_iter().find(matches)
+    })
+    .0
 }
 
 #[test]
@@ -55,7 +60,11 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
     site.run_json(&["customers", "create", "zulu"]);
     site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
     let webhook = create_webhook(&site, &failing.url(), &["--customer", "acme"]);
-    create_webhook(&site, &format!("http://{}/", hanging.local_addr().unwrap()), &["--customer", "acme"]);
+    create_webhook(
+        &site,
+        &format!("http://{}/", hanging.local_addr().unwrap()),
+        &["--customer", "acme"],
+    );
     create_webhook(&site, &zulu.url(), &["--customer", "zulu"]);
     create_webhook(&site, &global.url(), &[]);
 
@@ -63,7 +72,10 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
     let mut agent = site.start_agent("agent-1", token["token"].as_str().unwrap(), &[]);
     let refused = wait_for_event(&failing, "agent.connected", "connected");
     assert_eq!(refused["data"]["customer"]["external_id"], "org_1");
-    assert_eq!(wait_for_event(&global, "agent.connected", "connected"), refused);
+    assert_eq!(
+        wait_for_event(&global, "agent.connected", "connected"),
+        refused
+    );
     let target = target::echo().to_string();
     site.run_json(&[
         "resources",
@@ -77,7 +89,11 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
         "conn_1",
     ]);
     wait_for_event(&global, "resource.up", "up");
-    assert_eq!(received_types(&failing), ["agent.connected"], "later events wait for the first");
+    assert_eq!(
+        received_types(&failing),
+        ["agent.connected"],
+        "later events wait for the first"
+    );
 
     site.kill_gateway();
     site.restart_gateway();
@@ -86,20 +102,34 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
         site.run_json(&["webhooks", "update", &webhook, "--url", &acme.url()]);
         acme.requests().pop()
     });
-    assert_eq!(wait_for_event(&acme, "agent.connected", "connected"), refused);
+    assert_eq!(
+        wait_for_event(&acme, "agent.connected", "connected"),
+        refused
+    );
     let delete = ["resources", "delete", "db", "--group", "acme/plant"];
-    eventually("the resource is deleted", TIMEOUT, || (site.run(&delete).code == 0).then_some(()));
+    eventually("the resource is deleted", TIMEOUT, || {
+        (site.run(&delete).code == 0).then_some(())
+    });
     let deleted = wait_for_event(&acme, "resource.deleted", "deleted");
     assert_eq!(deleted["data"]["resource"]["external_id"], "conn_1");
 
     let id = deleted["id"].as_str().unwrap();
     eventually("the delivery is listed", TIMEOUT, || {
-        let delivered = site.run_json(&["webhooks", "deliveries", &webhook, "--state", "delivered"]);
-        delivered.as_array().unwrap().iter().any(|delivery| delivery["event"]["id"] == id).then_some(())
+        let delivered =
+            site.run_json(&["webhooks", "deliveries", &webhook, "--state", "delivered"]);
+        delivered
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|delivery| delivery["event"]["id"] == id)
+            .then_some(())
     });
     site.run_json(&["webhooks", "retry", &webhook, id]);
     eventually("the event is sent again", TIMEOUT, || {
-        acme.requests().into_iter().filter(|request| request.headers["webhook-id"] == id).nth(1)
+        acme.requests()
+            .into_iter()
+            .filter(|request| request.headers["webhook-id"] == id)
+            .nth(1)
     });
 
     agent.process.kill();
@@ -107,11 +137,17 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
     wait_for_event(&acme, "group.state_changed", "down");
     assert_eq!(
         received_types(&acme),
-        ["agent.connected", "resource.up", "resource.deleted", "agent.disconnected"]
+        [
+            "agent.connected",
+            "resource.up",
+            "resource.deleted",
+            "agent.disconnected"
+        ]
     );
 
     // A new customer with the same name gets only the events of its own group of the same name.
-    site.run(&["groups", "delete", "acme/plant", "--force"]).assert_success();
+    site.run(&["groups", "delete", "acme/plant", "--force"])
+        .assert_success();
     site.run(&["customers", "delete", "acme"]).assert_success();
     site.run_json(&["customers", "create", "acme"]);
     create_webhook(&site, &namesake.url(), &["--customer", "acme"]);
@@ -120,8 +156,12 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
         wait_for_event(&global, "group.deleted", "deleted")["data"]["customer"],
         refused["data"]["customer"]
     );
-    site.run(&["groups", "delete", "acme/plant"]).assert_success();
-    assert_eq!(wait_for_event(&namesake, "group.deleted", "deleted")["subject"], group["id"]);
+    site.run(&["groups", "delete", "acme/plant"])
+        .assert_success();
+    assert_eq!(
+        wait_for_event(&namesake, "group.deleted", "deleted")["subject"],
+        group["id"]
+    );
     assert_eq!((received(&namesake).len(), received(&zulu).len()), (1, 0));
 }
 
@@ -139,7 +179,10 @@ fn agent_that_died_while_the_gateway_was_down_is_reported() {
     site.agents[0].process.kill();
     site.restart_gateway();
     wait_for_event(&hook, "group.state_changed", "down");
-    assert_eq!(received_types(&hook), ["agent.connected", "resource.down", "agent.disconnected"]);
+    assert_eq!(
+        received_types(&hook),
+        ["agent.connected", "resource.down", "agent.disconnected"]
+    );
 }
 
 #[test]
@@ -151,18 +194,37 @@ fn two_gateways_report_each_change_once_and_fail_over() {
     let key = postgres.data_dir().with_file_name("operator.key");
     let file = postgres.data_dir().with_file_name("gateway.yaml");
     std::fs::write(&file, CONFIG).unwrap();
-    let shared =
-        ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--config", file.to_str().unwrap()];
+    let shared = [
+        "--store",
+        &store,
+        "--operator-key-file",
+        key.to_str().unwrap(),
+        "--config",
+        file.to_str().unwrap(),
+    ];
     let real_timers = LaunchEnv::default().with_real_timers();
-    let mut site = Site::builder().gateway_args(&shared).gateway_in(real_timers).start();
+    let mut site = Site::builder()
+        .gateway_args(&shared)
+        .gateway_in(real_timers)
+        .start();
     create_webhook(&site, &hook.url(), &[]);
     // The first gateway has the lease, and the first agent has tunnels only to the second.
     let mut other = ExtraGateway::start(&site, 2, &shared);
     let data = site.path("remote").join("data").display().to_string();
     let token = site.create_token(&[]);
     let ca = site.ca_path();
-    let args = ["agent", "--name", "remote", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
-    let args = args.into_iter().chain(["--gateway", &other.url, "--token", &token, "--ca", &ca]);
+    let args = [
+        "agent",
+        "--name",
+        "remote",
+        "--peer-listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        &data,
+    ];
+    let args = args
+        .into_iter()
+        .chain(["--gateway", &other.url, "--token", &token, "--ca", &ca]);
     let mut agent = site.launch_agent("remote", args.map(String::from).collect(), &[]);
     wait_for_event(&hook, "agent.connected", "connected");
     // A port that is free at one gateway may be taken by another test at the other.
@@ -183,10 +245,16 @@ fn two_gateways_report_each_change_once_and_fail_over() {
 
     let before = received(&hook);
     other.process.kill();
-    assert_holds("the agent may still reconnect", Duration::from_secs(20), || received(&hook) == before);
+    assert_holds(
+        "the agent may still reconnect",
+        Duration::from_secs(20),
+        || received(&hook) == before,
+    );
     other.restart(&site);
     let delete = ["resources", "delete", "db", "--group", GROUP];
-    eventually("the resource is deleted", TIMEOUT, || (site.run(&delete).code == 0).then_some(()));
+    eventually("the resource is deleted", TIMEOUT, || {
+        (site.run(&delete).code == 0).then_some(())
+    });
     // The lease holder crashes before it can report the deletion.
     site.kill_gateway();
     wait_for_event(&hook, "resource.deleted", "deleted");
@@ -194,6 +262,11 @@ fn two_gateways_report_each_change_once_and_fail_over() {
     wait_for_event(&hook, "group.state_changed", "down");
     assert_eq!(
         received_types(&hook),
-        ["agent.connected", "resource.up", "resource.deleted", "agent.disconnected"]
+        [
+            "agent.connected",
+            "resource.up",
+            "resource.deleted",
+            "agent.disconnected"
+        ]
     );
 }

@@ -17,7 +17,10 @@ fn group_of_two_heals_after_a_clone_is_gone() {
     let leader = &site.agents[1 - follower].process;
     eventually("the clone moves the member's address", TIMEOUT, || {
         // The clone may win an election, and then commits the change itself.
-        [leader.log(), clone.process.log()].concat().contains("updating member address").then_some(())
+        [leader.log(), clone.process.log()]
+            .concat()
+            .contains("updating member address")
+            .then_some(())
     });
     write_config(&site, "with-clone");
     clone.process.kill();
@@ -72,14 +75,30 @@ fn agent_of_two_rejoins_with_the_same_id_after_losing_its_log() {
 
 /// Changes the config, retrying while the group has no quorum.
 fn write_config(site: &Site, description: &str) {
-    let update = ["resources", "update", "echo", "--group", GROUP, "--description", description];
+    let update = [
+        "resources",
+        "update",
+        "echo",
+        "--group",
+        GROUP,
+        "--description",
+        description,
+    ];
     let written = poll_until(TIMEOUT, || (site.run(&update).code == 0).then_some(()));
-    assert!(written.is_some(), "failed to write `{description}`: {}", site.status());
+    assert!(
+        written.is_some(),
+        "failed to write `{description}`: {}",
+        site.status()
+    );
 }
 
 fn copy_files(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
-    for file in fs::read_dir(from).unwrap().map(Result::unwrap).filter(|file| file.path().is_file()) {
+    for file in fs::read_dir(from)
+        .unwrap()
+        .map(Result::unwrap)
+        .filter(|file| file.path().is_file())
+    {
         fs::copy(file.path(), to.join(file.file_name())).unwrap();
     }
 }
@@ -87,6 +106,9 @@ fn copy_files(from: &Path, to: &Path) {
 fn assert_no_panic(site: &Site) {
     for agent in &site.agents {
         let log = agent.process.log();
-        assert!(!log.contains("panicked") && !log.contains("Raft stopped"), "{log}");
+        assert!(
+            !log.contains("panicked") && !log.contains("Raft stopped"),
+            "{log}"
+        );
     }
 }

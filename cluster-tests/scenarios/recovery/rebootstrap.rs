@@ -28,20 +28,41 @@ fn config_and_ports_are_restored_after_only_agent_loses_its_disk() {
     });
     // Only an operator can confirm that the old agent will not return, by revoking it.
     site.run(&["agents", "revoke", &old]).assert_success();
-    eventually("an agent with an older token waits for approval", TIMEOUT, || {
-        site.status().to_string().contains("replacement_approval_required").then_some(())
-    });
-    assert!(caller::open_echo(echo).is_err() && !thief.process.log().contains("bootstrapping the group"));
+    eventually(
+        "an agent with an older token waits for approval",
+        TIMEOUT,
+        || {
+            site.status()
+                .to_string()
+                .contains("replacement_approval_required")
+                .then_some(())
+        },
+    );
+    assert!(
+        caller::open_echo(echo).is_err()
+            && !thief.process.log().contains("bootstrapping the group")
+    );
     drop(thief);
     let waiting = site.run_json(&["agents", "show", "agent-1-new"]);
-    site.run(&["agents", "revoke", waiting["id"].as_str().unwrap(), "--force"]).assert_success();
+    site.run(&[
+        "agents",
+        "revoke",
+        waiting["id"].as_str().unwrap(),
+        "--force",
+    ])
+    .assert_success();
     let mut new = site.start_agent("agent-2", &site.create_token(&[]), &[]);
     new.process.wait_ready();
-    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("the port serves again", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
     let status = site.run_json(&["groups", "status", GROUP]);
     assert_eq!(status["members"].as_array().unwrap().len(), 1, "{status}");
     eventually("the restore is audited", TIMEOUT, || {
-        site.run_json(&["audit", "list"]).to_string().contains("config.restore").then_some(())
+        site.run_json(&["audit", "list"])
+            .to_string()
+            .contains("config.restore")
+            .then_some(())
     });
 }
 
@@ -57,14 +78,27 @@ fn secret_is_restored_after_all_agents_are_replaced() {
         site.add_agent(name, &["--site-key", &key]);
     }
     site.wait_for_members(2);
-    site.set_secret("erp", PASSWORD, &["--for", &app.to_string(), "--min-tls", "none"]).assert_success();
-    let url = format!("https://{}/", site.create_resource_with("erp", app, &["--http", "bearer=secret:erp"]));
-    let bearer = format!("Authorization: Bearer {}", create_caller_token(&site, "etl", "site/*"));
+    site.set_secret(
+        "erp",
+        PASSWORD,
+        &["--for", &app.to_string(), "--min-tls", "none"],
+    )
+    .assert_success();
+    let url = format!(
+        "https://{}/",
+        site.create_resource_with("erp", app, &["--http", "bearer=secret:erp"])
+    );
+    let bearer = format!(
+        "Authorization: Bearer {}",
+        create_caller_token(&site, "etl", "site/*")
+    );
     assert!(curl(&site, &["-H", &bearer, &url]).contains(PASSWORD));
 
-    site.agents.iter_mut().for_each(|agent| agent.process.kill());
-    let new =
-        ["new-1", "new-2"].map(|name| site.start_agent(name, &site.create_token(&[]), &["--site-key", &key]));
+    site.agents
+        .iter_mut()
+        .for_each(|agent| agent.process.kill());
+    let new = ["new-1", "new-2"]
+        .map(|name| site.start_agent(name, &site.create_token(&[]), &["--site-key", &key]));
     let old: Vec<_> = site.agents.iter().map(|agent| agent.id.as_str()).collect();
     let names_only_old_agents = |text: &str| {
         assert!(
@@ -74,13 +108,22 @@ fn secret_is_restored_after_all_agents_are_replaced() {
     };
     let (advice, _) = eventually("a new agent logs whom to revoke", TIMEOUT, || {
         let log = new[1].process.log();
-        Some(log.split_once("the group's log is on ")?.1.split_once("warren agents revoke")?.0.to_owned())
+        Some(
+            log.split_once("the group's log is on ")?
+                .1
+                .split_once("warren agents revoke")?
+                .0
+                .to_owned(),
+        )
     });
     names_only_old_agents(&advice);
     let (condition, _) = eventually("the status names the old agents", TIMEOUT, || {
         let status = site.status();
         let mut conditions = status["conditions"].as_array()?.iter();
-        Some(conditions.find(|condition| condition["code"] == "log_holders_offline")?["message"].to_string())
+        Some(
+            conditions.find(|condition| condition["code"] == "log_holders_offline")?["message"]
+                .to_string(),
+        )
     });
     names_only_old_agents(&condition);
 
@@ -88,9 +131,13 @@ fn secret_is_restored_after_all_agents_are_replaced() {
         site.run(&["agents", "revoke", id]).assert_success();
     }
     eventually("the new agents use the secret", TIMEOUT, || {
-        curl(&site, &["-H", &bearer, &url]).contains(PASSWORD).then_some(())
+        curl(&site, &["-H", &bearer, &url])
+            .contains(PASSWORD)
+            .then_some(())
     });
     site.wait_for_members(2);
-    let listed = site.run_json(&["secrets", "list", "--group", GROUP]).to_string();
+    let listed = site
+        .run_json(&["secrets", "list", "--group", GROUP])
+        .to_string();
     assert!(listed.contains("erp"), "{listed}");
 }

@@ -20,31 +20,56 @@ fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
     site.wait_for_members(3);
     let running = run_recover(&site, 0, &["--yes"]);
     assert_eq!(running.code, 3, "{running:?}");
-    assert!(running.stderr.contains("is in use by another process"), "{running:?}");
+    assert!(
+        running.stderr.contains("is in use by another process"),
+        "{running:?}"
+    );
     site.agents[0].process.kill();
     let unnecessary = run_recover(&site, 0, &["--yes"]);
     assert_eq!(unnecessary.code, 3, "{unnecessary:?}");
-    assert!(unnecessary.stderr.contains("recovery is not needed"), "{unnecessary:?}");
+    assert!(
+        unnecessary.stderr.contains("recovery is not needed"),
+        "{unnecessary:?}"
+    );
 
     // One member loses its disk. The other one returns after the recovery.
     site.agents[1].process.kill();
     site.agents[2].process.kill();
     fs::remove_dir_all(site.agents[1].data_dir()).unwrap();
-    let dry_run = run_recover(&site, 0, &["--dry-run"]).assert_success().try_json().unwrap();
-    assert_eq!((&dry_run["recovered"], &dry_run["revision"]), (&false.into(), &1.into()), "{dry_run}");
-    assert_eq!(dry_run["members"].as_array().map(Vec::len), Some(3), "{dry_run}");
+    let dry_run = run_recover(&site, 0, &["--dry-run"])
+        .assert_success()
+        .try_json()
+        .unwrap();
+    assert_eq!(
+        (&dry_run["recovered"], &dry_run["revision"]),
+        (&false.into(), &1.into()),
+        "{dry_run}"
+    );
+    assert_eq!(
+        dry_run["members"].as_array().map(Vec::len),
+        Some(3),
+        "{dry_run}"
+    );
     let unconfirmed = run_recover(&site, 0, &[]);
     assert_eq!(unconfirmed.code, 2, "{unconfirmed:?}");
     assert!(
-        unconfirmed.stderr.contains(&format!("({}) at ", site.agents[1].id))
+        unconfirmed
+            .stderr
+            .contains(&format!("({}) at ", site.agents[1].id))
             && unconfirmed.stderr.contains("will lose its vote"),
         "{unconfirmed:?}"
     );
-    let recovered = run_recover(&site, 0, &["--yes"]).assert_success().try_json().unwrap();
+    let recovered = run_recover(&site, 0, &["--yes"])
+        .assert_success()
+        .try_json()
+        .unwrap();
     assert_eq!(recovered["recovered"], true, "{recovered}");
     assert!(recovered["next_epoch"].as_u64() > Some(1), "{recovered}");
     assert!(
-        run_recover(&site, 0, &["--yes"]).assert_success().stdout.contains("\"recovered\": false"),
+        run_recover(&site, 0, &["--yes"])
+            .assert_success()
+            .stdout
+            .contains("\"recovered\": false"),
         "recovery is idempotent"
     );
 
@@ -57,12 +82,21 @@ fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
     // discards its log and rejoins with the same ID.
     let survivor = site.agents[0].id.clone();
     let lost = site.agents[1].id.clone();
-    site.run(&["groups", "recover", GROUP, "--agent", &survivor, "--yes"]).assert_success();
+    site.run(&["groups", "recover", GROUP, "--agent", &survivor, "--yes"])
+        .assert_success();
     site.run(&["agents", "revoke", &lost]).assert_success();
     site.agents[2].restart();
-    eventually("the former member learns of the recovery", Duration::from_secs(30), || {
-        site.agents[2].process.log().contains("group continued without this agent, rejoining").then_some(())
-    });
+    eventually(
+        "the former member learns of the recovery",
+        Duration::from_secs(30),
+        || {
+            site.agents[2]
+                .process
+                .log()
+                .contains("group continued without this agent, rejoining")
+                .then_some(())
+        },
+    );
     site.wait_for_members(2);
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();

@@ -29,16 +29,35 @@ impl CommandFixture {
         let mut site = Site::builder().start();
         for (number, text) in files.iter().enumerate() {
             let file = site.path(&format!("agent-{number}.yaml"));
-            fs::write(&file, format!("{text}\nhealth_check: {{interval: 1s, timeout: 1s}}\n")).unwrap();
-            site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
+            fs::write(
+                &file,
+                format!("{text}\nhealth_check: {{interval: 1s, timeout: 1s}}\n"),
+            )
+            .unwrap();
+            site.add_agent(
+                &format!("agent-{number}"),
+                &["--config", file.to_str().unwrap()],
+            );
         }
         site.wait_for_members(files.len());
-        let create = ["resources", "create", "tools", "--group", "site", "--commands", "tools"];
+        let create = [
+            "resources",
+            "create",
+            "tools",
+            "--group",
+            "site",
+            "--commands",
+            "tools",
+        ];
         let created = site.run_json(&[&create[..], &["--listen", "127.0.0.1:0"]].concat());
         let address = created["listen"].as_str().unwrap().parse().unwrap();
         let created = site.run_json(&["callers", "create", "etl", "--allow", "site/tools"]);
         let token = created["token"].as_str().unwrap().to_owned();
-        Self { site, address, token }
+        Self {
+            site,
+            address,
+            token,
+        }
     }
 
     /// Returns a curl command that sends a POST request to `path` with the caller's token.
@@ -46,17 +65,34 @@ impl CommandFixture {
         let ca = self.site.ca_path();
         let bearer = format!("Authorization: Bearer {}", self.token);
         let mut curl = Command::new("curl");
-        curl.args(["-sS", "--max-time", "20", "--noproxy", "*", "--request", "POST", "--cacert", &ca]);
+        curl.args([
+            "-sS",
+            "--max-time",
+            "20",
+            "--noproxy",
+            "*",
+            "--request",
+            "POST",
+            "--cacert",
+            &ca,
+        ]);
         curl.args(["-H", &bearer, &format!("https://{}/{path}", self.address)]);
         curl
     }
 
     /// Sends a POST request and returns the status code and the JSON body.
     pub(crate) fn post(&self, path: &str, body: &Value) -> (u16, Value) {
-        let output = self.curl(path).args(["-d", &body.to_string(), "-w", "%{http_code}"]).output().unwrap();
+        let output = self
+            .curl(path)
+            .args(["-d", &body.to_string(), "-w", "%{http_code}"])
+            .output()
+            .unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let (response, status) = text.split_at_checked(text.len().saturating_sub(3)).unwrap();
-        (status.parse().unwrap(), serde_json::from_str(response).unwrap_or(Value::Null))
+        (
+            status.parse().unwrap(),
+            serde_json::from_str(response).unwrap_or(Value::Null),
+        )
     }
 }
 
@@ -87,7 +123,10 @@ commands:
         assert_eq!(fixture.post(path, &body).0, expected, "{path} {body}");
     }
 
-    assert_eq!(fixture.post("pair", &json!({ "b": "x" })).1["stdout"], "1= 2=x");
+    assert_eq!(
+        fixture.post("pair", &json!({ "b": "x" })).1["stdout"],
+        "1= 2=x"
+    );
 
     // A command completes even if it leaves a background process running.
     let (status, response) = fixture.post("leaves", &Value::Null);
@@ -101,24 +140,47 @@ commands:
     .unwrap();
 
     // A command that times out is killed along with its children.
-    let (child_pid, _) = eventually("the command starts its child before it times out", TIMEOUT, || {
-        let (status, response) = fixture.post("hangs", &Value::Null);
-        assert_eq!(status, 504, "{response}");
-        response["stdout"].as_str()?.trim().parse::<i32>().ok()
+    let (child_pid, _) = eventually(
+        "the command starts its child before it times out",
+        TIMEOUT,
+        || {
+            let (status, response) = fixture.post("hangs", &Value::Null);
+            assert_eq!(status, 504, "{response}");
+            response["stdout"].as_str()?.trim().parse::<i32>().ok()
+        },
+    );
+    eventually("the child process exits", TIMEOUT, || {
+        (!is_alive(child_pid)).then_some(())
     });
-    eventually("the child process exits", TIMEOUT, || (!is_alive(child_pid)).then_some(()));
 
     let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": "greet", "arguments": { "whom": "you" } } });
     let (status, response) = fixture.post("mcp", &call);
-    assert_eq!((status, &response["result"]["content"][0]["text"]), (200, &"to=you\n".into()));
-    for (tool, pointer) in [("greet", "/result/content/0/text"), ("missing", "/error/message")] {
+    assert_eq!(
+        (status, &response["result"]["content"][0]["text"]),
+        (200, &"to=you\n".into())
+    );
+    for (tool, pointer) in [
+        ("greet", "/result/content/0/text"),
+        ("missing", "/error/message"),
+    ] {
         let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": tool } });
         let (status, response) = fixture.post("mcp", &call);
-        let message = response.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-        assert!(status == 200 && message.contains("resource site/tools, session "), "{response}");
+        let message = response
+            .pointer(pointer)
+            .and_then(Value::as_str)
+            .unwrap_or_default();
+        assert!(
+            status == 200 && message.contains("resource site/tools, session "),
+            "{response}"
+        );
     }
     let token = "wrn_unknown".to_owned();
-    assert_eq!(CommandFixture { token, ..fixture }.post("greet", &json!({ "whom": "x" })).0, 401);
+    assert_eq!(
+        CommandFixture { token, ..fixture }
+            .post("greet", &json!({ "whom": "x" }))
+            .0,
+        401
+    );
 }
 
 /// A persistent command starts once and keeps its state between calls.
@@ -262,7 +324,11 @@ fn webdav_reads_and_writes_only_inside_folder() {
             "-w",
             " %{http_code}",
         ];
-        let output = Command::new("curl").args(common_args).args(args).output().unwrap();
+        let output = Command::new("curl")
+            .args(common_args)
+            .args(args)
+            .output()
+            .unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let new = site.path("new.txt").display().to_string();
@@ -271,41 +337,79 @@ fn webdav_reads_and_writes_only_inside_folder() {
     assert_eq!(curl(&[&format!("{read_only}/new.txt")]), "new 200");
     assert_eq!(curl(&["-T", &new, &format!("{read_only}/old.txt")]), " 405");
     for (path, cause, status) in [
-        ("no/file".to_owned(), "parent directory does not exist", " 409"),
+        (
+            "no/file".to_owned(),
+            "parent directory does not exist",
+            " 409",
+        ),
         ("n".repeat(300), "too long", " 414"),
     ] {
         let response = curl(&["-T", &new, &format!("{drop}/{path}")]);
         assert!(
-            response.contains(cause) && response.contains(", session ") && response.ends_with(status),
+            response.contains(cause)
+                && response.contains(", session ")
+                && response.ends_with(status),
             "{response}"
         );
     }
     for outside in ["link", "../secret", "%2e%2e/secret", "x/../../secret"] {
         let response = curl(&[&format!("{drop}/{outside}")]);
-        assert!(!response.contains("hunter2") && !response.ends_with("200"), "{outside}: {response}");
+        assert!(
+            !response.contains("hunter2") && !response.ends_with("200"),
+            "{outside}: {response}"
+        );
     }
     let pipe = folder.join("pipe");
-    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
     assert!(curl(&[&format!("{drop}/pipe")]).ends_with(" 404"));
     fs::remove_file(&pipe).unwrap();
 
     // macOS sends file names in Unicode NFD, while most other systems use NFC.
     let spellings = ["%C3%9Cbersicht.txt", "U%CC%88bersicht.txt"];
-    for (name, code) in [(spellings[0], 201), (spellings[1], 204), (spellings[0], 204)] {
-        assert_eq!(curl(&["-T", &new, &format!("{drop}/{name}")]), format!(" {code}"));
+    for (name, code) in [
+        (spellings[0], 201),
+        (spellings[1], 204),
+        (spellings[0], 204),
+    ] {
+        assert_eq!(
+            curl(&["-T", &new, &format!("{drop}/{name}")]),
+            format!(" {code}")
+        );
     }
-    spellings.iter().for_each(|name| assert_eq!(curl(&[&format!("{read_only}/{name}")]), "new 200"));
-    assert_eq!(curl(&["-X", "DELETE", &format!("{drop}/{}", spellings[1])]), " 204");
+    spellings
+        .iter()
+        .for_each(|name| assert_eq!(curl(&[&format!("{read_only}/{name}")]), "new 200"));
+    assert_eq!(
+        curl(&["-X", "DELETE", &format!("{drop}/{}", spellings[1])]),
+        " 204"
+    );
 
     // Custom WebDAV properties survive a move and an overwrite.
     let set = "<D:propertyupdate xmlns:D='DAV:' xmlns:m='urn:m'><D:set><D:prop><m:mark>red</m:mark></D:prop></D:set></D:propertyupdate>";
     assert!(curl(&["-X", "PROPPATCH", "-d", set, &format!("{drop}/new.txt")]).contains("200 OK"));
     let to = format!("Destination: {drop}/moved.txt");
-    assert_eq!(curl(&["-X", "MOVE", "-H", &to, &format!("{drop}/new.txt")]), " 201");
+    assert_eq!(
+        curl(&["-X", "MOVE", "-H", &to, &format!("{drop}/new.txt")]),
+        " 201"
+    );
     assert_eq!(curl(&["-T", &new, &format!("{drop}/moved.txt")]), " 204");
-    let propfind = "<D:propfind xmlns:D='DAV:' xmlns:m='urn:m'><D:prop><m:mark/></D:prop></D:propfind>";
-    let properties =
-        curl(&["-X", "PROPFIND", "-H", "Depth: 0", "-d", propfind, &format!("{read_only}/moved.txt")]);
+    let propfind =
+        "<D:propfind xmlns:D='DAV:' xmlns:m='urn:m'><D:prop><m:mark/></D:prop></D:propfind>";
+    let properties = curl(&[
+        "-X",
+        "PROPFIND",
+        "-H",
+        "Depth: 0",
+        "-d",
+        propfind,
+        &format!("{read_only}/moved.txt"),
+    ]);
     assert!(properties.contains(">red<"), "{properties}");
 
     // The destination contains the source, so replacing it would delete both.
@@ -314,11 +418,28 @@ fn webdav_reads_and_writes_only_inside_folder() {
     assert_eq!(curl(&[&format!("{drop}/moved.txt")]), "new 200");
 
     let other_port = format!("Destination: {read_only}/elsewhere.txt");
-    assert!(curl(&["-X", "MOVE", "-H", &other_port, &format!("{drop}/moved.txt")]).ends_with(" 502"));
+    assert!(
+        curl(&[
+            "-X",
+            "MOVE",
+            "-H",
+            &other_port,
+            &format!("{drop}/moved.txt")
+        ])
+        .ends_with(" 502")
+    );
 
     // An interrupted upload never replaces the existing file.
     fs::write(&new, vec![b'x'; 4_000_000]).unwrap();
-    curl(&["--max-time", "1", "--limit-rate", "1M", "-T", &new, &format!("{drop}/old.txt")]);
+    curl(&[
+        "--max-time",
+        "1",
+        "--limit-rate",
+        "1M",
+        "-T",
+        &new,
+        &format!("{drop}/old.txt"),
+    ]);
     eventually("the partial upload is removed", TIMEOUT, || {
         // One of them is the folder's marker.
         (fs::read_dir(&folder).unwrap().count() == 4).then_some(())
@@ -339,32 +460,59 @@ commands:
     let stream_output = |path: &str| {
         let mut curl = fixture.curl(path);
         // Read more slowly than the command writes, to check that no output is lost when it exits.
-        curl.args(["-N", "--limit-rate", "3M", "-H", "Accept: application/x-ndjson"]).stdout(Stdio::piped());
+        curl.args([
+            "-N",
+            "--limit-rate",
+            "3M",
+            "-H",
+            "Accept: application/x-ndjson",
+        ])
+        .stdout(Stdio::piped());
         let mut curl = curl.spawn().unwrap();
         let lines = BufReader::new(curl.stdout.take().unwrap()).lines();
-        (curl, lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap()))
+        (
+            curl,
+            lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap()),
+        )
     };
     let (mut curl, lines) = stream_output("works");
     let mut lines: Vec<Value> = lines.collect();
     assert!(curl.wait().unwrap().success());
     let last = lines.pop().unwrap();
-    assert_eq!((last["exit_code"].as_i64(), last["timed_out"].as_bool()), (Some(3), Some(false)));
-    assert!(lines.contains(&json!({ "stdout": "begun\n" })) && lines.contains(&json!({ "stderr": "odd\n" })));
+    assert_eq!(
+        (last["exit_code"].as_i64(), last["timed_out"].as_bool()),
+        (Some(3), Some(false))
+    );
+    assert!(
+        lines.contains(&json!({ "stdout": "begun\n" }))
+            && lines.contains(&json!({ "stderr": "odd\n" }))
+    );
 
-    let output: usize =
-        stream_output("talks").1.filter_map(|line| Some(line["stdout"].as_str()?.len())).sum();
+    let output: usize = stream_output("talks")
+        .1
+        .filter_map(|line| Some(line["stdout"].as_str()?.len()))
+        .sum();
     assert_eq!(output, 4_000_000);
 
     let (mut curl, mut lines) = stream_output("goes-on");
     let output = lines.next().unwrap();
     let program = format!("/proc/{}", output["stdout"].as_str().unwrap().trim());
-    assert!(fs::exists(&program).unwrap(), "output streams while the command runs");
+    assert!(
+        fs::exists(&program).unwrap(),
+        "output streams while the command runs"
+    );
     curl.kill().unwrap();
     curl.wait().unwrap();
-    eventually("the command exits after the caller disconnects", TIMEOUT, || {
-        (!fs::exists(&program).unwrap()).then_some(())
-    });
+    eventually(
+        "the command exits after the caller disconnects",
+        TIMEOUT,
+        || (!fs::exists(&program).unwrap()).then_some(()),
+    );
     eventually("the agent logs the termination", TIMEOUT, || {
-        fixture.site.agents[0].process.log().contains("caller disconnected, command terminated").then_some(())
+        fixture.site.agents[0]
+            .process
+            .log()
+            .contains("caller disconnected, command terminated")
+            .then_some(())
     });
 }

@@ -49,9 +49,15 @@ struct DifferentialRun {
 impl DifferentialRun {
     /// Starts a run. Call this after the setup, which would otherwise count toward a timed run.
     fn new(name: &'static str, default_cases: u64) -> Self {
-        let number = |variable| env::var(variable).ok().map(|text| text.parse::<u64>().expect(variable));
+        let number = |variable| {
+            env::var(variable)
+                .ok()
+                .map(|text| text.parse::<u64>().expect(variable))
+        };
         let duration = number("WARREN_DIFFERENTIAL_SECONDS").map(Duration::from_secs);
-        let seed = number("WARREN_DIFFERENTIAL_SEED").or(duration.map(|_| rand::random())).unwrap_or(0);
+        let seed = number("WARREN_DIFFERENTIAL_SEED")
+            .or(duration.map(|_| rand::random()))
+            .unwrap_or(0);
         // Printed now, in case the test panics before it finishes.
         println!("{name}: WARREN_DIFFERENTIAL_SEED={seed}");
         Self {
@@ -69,18 +75,29 @@ impl DifferentialRun {
 
     /// Returns whether to generate another case.
     fn next_case(&mut self) -> bool {
-        let has_more = self.deadline.map_or(self.cases < self.default_cases, |end| Instant::now() < end);
+        let has_more = self
+            .deadline
+            .map_or(self.cases < self.default_cases, |end| Instant::now() < end);
         let continues = has_more && self.mismatches.len() < MAX_MISMATCHES;
         self.cases += u64::from(continues);
         continues
     }
 
     /// Counts one operation, and records a mismatch if its results differ.
-    fn compare<T: PartialEq + Debug>(&mut self, operation: impl Display, direct: &T, through_warren: &T) {
+    fn compare<T: PartialEq + Debug>(
+        &mut self,
+        operation: impl Display,
+        direct: &T,
+        through_warren: &T,
+    ) {
         self.compared += 1;
         if direct != through_warren {
-            let [operation, direct, through_warren] =
-                [operation.to_string(), format!("{direct:?}"), format!("{through_warren:?}")].map(truncate);
+            let [operation, direct, through_warren] = [
+                operation.to_string(),
+                format!("{direct:?}"),
+                format!("{through_warren:?}"),
+            ]
+            .map(truncate);
             self.mismatches.push(format!(
                 "case {}: {operation}\n  direct: {direct}\n  warren: {through_warren}",
                 self.cases
@@ -91,14 +108,25 @@ impl DifferentialRun {
     /// Records that the test has adjusted or skipped a result because of the intended difference `id`.
     #[track_caller]
     fn excuse(&mut self, id: &'static str) {
-        assert!(documented_ids().any(|known| known == id), "{id} is not in docs/reference/differences.md");
+        assert!(
+            documented_ids().any(|known| known == id),
+            "{id} is not in docs/reference/differences.md"
+        );
         *self.excused.entry(id).or_default() += 1;
     }
 
     /// Prints the counts, and fails the test if any results differed.
     #[track_caller]
     fn finish(self) {
-        let Self { name, seed, cases, compared, excused, mismatches, .. } = self;
+        let Self {
+            name,
+            seed,
+            cases,
+            compared,
+            excused,
+            mismatches,
+            ..
+        } = self;
         println!(
             "{name}: compared {compared} operations in {cases} cases, intended differences: {excused:?}"
         );
@@ -123,12 +151,16 @@ fn truncate(mut text: String) -> String {
 
 /// Returns the first cell of each table row on the page.
 fn documented_ids() -> impl Iterator<Item = &'static str> {
-    DIFFERENCES_PAGE.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once('`')?.0))
+    DIFFERENCES_PAGE
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("| `")?.split_once('`')?.0))
 }
 
 fn read_sources(path: &Path) -> String {
     match fs::read_dir(path) {
-        Ok(entries) => entries.map(|entry| read_sources(&entry.unwrap().path())).collect(),
+        Ok(entries) => entries
+            .map(|entry| read_sources(&entry.unwrap().path()))
+            .collect(),
         Err(_) => fs::read_to_string(path).unwrap_or_default(),
     }
 }
@@ -136,9 +168,12 @@ fn read_sources(path: &Path) -> String {
 /// [`DifferentialRun::excuse`] checks the other direction.
 #[test]
 fn every_documented_difference_is_named_by_a_test() {
-    let sources =
-        read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios/resources/differential"));
-    let unused: Vec<_> = documented_ids().filter(|id| !sources.contains(&format!("\"{id}\""))).collect();
+    let sources = read_sources(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios/resources/differential"),
+    );
+    let unused: Vec<_> = documented_ids()
+        .filter(|id| !sources.contains(&format!("\"{id}\"")))
+        .collect();
     assert!(unused.is_empty(), "no differential test names {unused:?}");
 }
 

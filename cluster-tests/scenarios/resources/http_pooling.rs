@@ -33,20 +33,30 @@ fn get(address: SocketAddr, path: &str) -> WireMessage {
 
 fn get_concurrently(address: SocketAddr, path: &str, count: usize) -> Vec<String> {
     thread::scope(|scope| {
-        let requests: Vec<_> = (0..count).map(|_| scope.spawn(|| get(address, path))).collect();
+        let requests: Vec<_> = (0..count)
+            .map(|_| scope.spawn(|| get(address, path)))
+            .collect();
         let responses = requests.into_iter().map(|request| request.join().unwrap());
-        responses.map(|response| format!("{} {}", response.line, response.text())).collect()
+        responses
+            .map(|response| format!("{} {}", response.line, response.text()))
+            .collect()
     })
 }
 
 /// Uploads with `Expect: 100-continue`, and summarizes the responses.
 fn put_expecting_continue(address: SocketAddr, path: &str) -> String {
-    let request = WireMessage::request("PUT", path).with("Expect", "100-continue").with_body("body");
+    let request = WireMessage::request("PUT", path)
+        .with("Expect", "100-continue")
+        .with_body("body");
     let mut stream = connect(address).unwrap();
     request.write_head(&mut stream).unwrap();
     let first = WireMessage::read_head(&mut stream).unwrap();
     if first.status() != 100 {
-        return format!("{} {}", first.status(), first.header("connection").unwrap_or_default());
+        return format!(
+            "{} {}",
+            first.status(),
+            first.header("connection").unwrap_or_default()
+        );
     }
     request.write_body(&mut stream).unwrap();
     let mut response = WireMessage::read_head(&mut stream).unwrap();
@@ -74,7 +84,11 @@ fn pooled_connections_follow_a_dns_failover() {
         let hosts = site.path("hosts");
         let config = site.path("agent.yaml");
         let point_at = |host: u8| {
-            fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.{host} erp.corp.internal\n")).unwrap();
+            fs::write(
+                &hosts,
+                format!("127.0.0.1 localhost\n127.0.0.{host} erp.corp.internal\n"),
+            )
+            .unwrap();
         };
         point_at(2);
         fs::write(&config, "dial_timeout: 2s").unwrap();
@@ -88,16 +102,27 @@ fn pooled_connections_follow_a_dns_failover() {
         assert_eq!(get(address, "/").text(), "first");
 
         point_at(3);
-        let has_moved =
-            poll_until(TIMEOUT, || (get(address, "/").text() == "second").then_some(())).is_some();
+        let has_moved = poll_until(TIMEOUT, || {
+            (get(address, "/").text() == "second").then_some(())
+        })
+        .is_some();
 
         get_concurrently(address, "/together", POOLED_CONNECTIONS);
         let rule = "add rule inet faults in ip daddr 127.0.0.2-127.0.0.3 drop";
-        assert!(Command::new("nft").args(rule.split(' ')).status().unwrap().success());
+        assert!(
+            Command::new("nft")
+                .args(rule.split(' '))
+                .status()
+                .unwrap()
+                .success()
+        );
         point_at(4);
         let responses = get_concurrently(address, "/", 12);
         assert!(
-            has_moved && responses.iter().all(|response| response == "HTTP/1.1 200 OK third"),
+            has_moved
+                && responses
+                    .iter()
+                    .all(|response| response == "HTTP/1.1 200 OK third"),
             "followed the name while the old host was up: {has_moved}; after it died: {responses:#?}"
         );
     });
@@ -118,7 +143,8 @@ fn pools_and_early_replies_are_invisible() {
             "/truncate" => return ok("missing").write_head(stream).map(|()| false),
             "/idle" if may_time_out => {
                 log.lock().unwrap().push("408".to_owned());
-                let timeout = WireMessage::new("HTTP/1.1 408 Request Timeout").with("Connection", "close");
+                let timeout =
+                    WireMessage::new("HTTP/1.1 408 Request Timeout").with("Connection", "close");
                 return timeout.with_body("").write(stream).map(|()| false);
             }
             "/refuse" => {
@@ -128,7 +154,8 @@ fn pools_and_early_replies_are_invisible() {
                     .map(|()| false);
             }
             "/gzip" => {
-                let response = WireMessage::new("HTTP/1.1 200 OK").with("Transfer-Encoding", "gzip, chunked");
+                let response =
+                    WireMessage::new("HTTP/1.1 200 OK").with("Transfer-Encoding", "gzip, chunked");
                 return response.write(stream).map(|()| false);
             }
             "/accept" => WireMessage::new("HTTP/1.1 100 Continue").write(stream)?,
@@ -145,7 +172,14 @@ fn pools_and_early_replies_are_invisible() {
     });
     let site = Site::with_agents(1);
     let address = site.create_resource_with("erp", application, &["--http", "on"]);
-    let count = |entry: &str| received.lock().unwrap().iter().filter(|found| *found == entry).count();
+    let count = |entry: &str| {
+        received
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|found| *found == entry)
+            .count()
+    };
     let mut failures = Vec::new();
     let mut check = |case: &str, seen: String, expected: &str| {
         if seen != expected {
@@ -155,13 +189,23 @@ fn pools_and_early_replies_are_invisible() {
 
     for path in ["/crash", "/truncate"] {
         get(address, "/");
-        let status = WireClient::new(address).send(&WireMessage::request("DELETE", path)).status();
-        check(path, format!("{status} after {} attempts", count(path)), "502 after 1 attempts");
+        let status = WireClient::new(address)
+            .send(&WireMessage::request("DELETE", path))
+            .status();
+        check(
+            path,
+            format!("{status} after {} attempts", count(path)),
+            "502 after 1 attempts",
+        );
     }
     // A connection can return to the pool too late for the next request, or expire before it.
     eventually("a pooled connection times out", TIMEOUT, || {
         get(address, "/");
-        check("408 for an idle connection", get(address, "/idle").line, "HTTP/1.1 200 OK");
+        check(
+            "408 for an idle connection",
+            get(address, "/idle").line,
+            "HTTP/1.1 200 OK",
+        );
         (count("408") > 0).then_some(())
     });
 
@@ -180,13 +224,33 @@ fn pools_and_early_replies_are_invisible() {
     let upload = WireMessage::request("POST", "/early").with_body("late");
     let mut stream = connect(address).unwrap();
     upload.write_head(&mut stream).unwrap();
-    WireMessage::read_head(&mut stream).unwrap().read_body(&mut stream).unwrap();
-    check("a request beside an unfinished upload", get(address, "/").line, "HTTP/1.1 200 OK");
+    WireMessage::read_head(&mut stream)
+        .unwrap()
+        .read_body(&mut stream)
+        .unwrap();
+    check(
+        "a request beside an unfinished upload",
+        get(address, "/").line,
+        "HTTP/1.1 200 OK",
+    );
     upload.write_body(&mut stream).unwrap();
 
     let compressed = WireMessage::request("POST", "/").with("Transfer-Encoding", "gzip, chunked");
-    check("request coding", WireClient::new(address).send(&compressed).status().to_string(), "501");
-    check("response coding", get(address, "/gzip").status().to_string(), "502");
+    check(
+        "request coding",
+        WireClient::new(address)
+            .send(&compressed)
+            .status()
+            .to_string(),
+        "501",
+    );
+    check(
+        "response coding",
+        get(address, "/gzip").status().to_string(),
+        "502",
+    );
     assert!(failures.is_empty(), "{failures:#?}");
-    eventually("the upload arrives after its response", TIMEOUT, || (count("late") == 1).then_some(()));
+    eventually("the upload arrives after its response", TIMEOUT, || {
+        (count("late") == 1).then_some(())
+    });
 }

@@ -22,7 +22,17 @@ const REQUIRED_TOOLS: [Requirement; 1] = [Requirement::Program("curl")];
 /// Runs curl and returns the response, including its headers, followed by curl's error output.
 pub(crate) fn curl(site: &Site, args: &[&str]) -> String {
     let mut curl = Command::new("curl");
-    curl.args(["-sS", "-i", "--max-time", "20", "--noproxy", "*", "--cacert", &site.ca_path()]).args(args);
+    curl.args([
+        "-sS",
+        "-i",
+        "--max-time",
+        "20",
+        "--noproxy",
+        "*",
+        "--cacert",
+        &site.ca_path(),
+    ])
+    .args(args);
     let output = curl.output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
@@ -45,21 +55,49 @@ fn target_gets_its_own_host_header_over_every_http_version() {
     let address = site.create_resource_with("shop", target, &["--http", "on"]);
     let plain = format!("http://{address}/a?b");
     let tls = format!("https://{address}/a?b");
-    for url in [["--http1.1", &*plain], ["--http1.1", &*tls], ["--http2", &*tls]] {
+    for url in [
+        ["--http1.1", &*plain],
+        ["--http1.1", &*tls],
+        ["--http2", &*tls],
+    ] {
         let response = curl(&site, &[&["-d", "hello"], &url[..]].concat());
         // Some embedded devices match header names case-sensitively.
-        assert!(response.contains("\r\nContent-Type: application/x-www"), "{response}");
-        for part in ["POST /a?b HTTP/1.1\r\n", &format!("Host: {target}\r\n"), "Content-Length: 5\r\n"] {
+        assert!(
+            response.contains("\r\nContent-Type: application/x-www"),
+            "{response}"
+        );
+        for part in [
+            "POST /a?b HTTP/1.1\r\n",
+            &format!("Host: {target}\r\n"),
+            "Content-Length: 5\r\n",
+        ] {
             assert!(response.contains(part), "{url:?}: {part} in {response}");
         }
     }
-    let cookies =
-        curl(&site, &["--http2", "-H", "cookie: a=1", "-H", "cookie: b=2", "-H", "cookie: c=3", &tls]);
-    assert!(cookies.contains("\r\nCookie: a=1; b=2; c=3\r\n"), "{cookies}");
+    let cookies = curl(
+        &site,
+        &[
+            "--http2",
+            "-H",
+            "cookie: a=1",
+            "-H",
+            "cookie: b=2",
+            "-H",
+            "cookie: c=3",
+            &tls,
+        ],
+    );
+    assert!(
+        cookies.contains("\r\nCookie: a=1; b=2; c=3\r\n"),
+        "{cookies}"
+    );
     // The application needs `Authorization` for itself, so the token goes in another header.
     let token = create_caller_token(&site, "etl", "site/shop");
     let app_header = "Authorization: Key  a=\"B\"";
-    for token_header in [format!("Warren-Token: {token}"), format!("Proxy-Authorization: Bearer {token}")] {
+    for token_header in [
+        format!("Warren-Token: {token}"),
+        format!("Proxy-Authorization: Bearer {token}"),
+    ] {
         let response = curl(&site, &["-H", &token_header, "-H", app_header, &tls]);
         assert!(
             response.contains(app_header)
@@ -71,9 +109,15 @@ fn target_gets_its_own_host_header_over_every_http_version() {
     let redirect = curl(&site, &[&format!("https://{address}/away")]).to_lowercase();
     assert!(redirect.contains("\r\nlocation: /there\r\n"), "{redirect}");
     let record = &site.sessions("shop")[0];
-    assert_eq!((&record["outcome"], &record["message"]), (&"closed".into(), &"GET /away 302".into()));
+    assert_eq!(
+        (&record["outcome"], &record["message"]),
+        (&"closed".into(), &"GET /away 302".into())
+    );
 
-    let cross_origin = curl(&site, &["-d", "x", "-H", "Origin: https://evil.example", &tls]);
+    let cross_origin = curl(
+        &site,
+        &["-d", "x", "-H", "Origin: https://evil.example", &tls],
+    );
     assert!(
         cross_origin.contains("403") && cross_origin.contains("cross-origin request rejected"),
         "{cross_origin}"
@@ -82,7 +126,9 @@ fn target_gets_its_own_host_header_over_every_http_version() {
 
     let mut socket = caller::connect(address).unwrap();
     socket
-        .write_all(b"GET /socket HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n")
+        .write_all(
+            b"GET /socket HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n",
+        )
         .unwrap();
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -90,7 +136,11 @@ fn target_gets_its_own_host_header_over_every_http_version() {
         socket.read_exact(&mut byte).unwrap();
         head.push(byte[0]);
     }
-    assert!(head.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&head));
+    assert!(
+        head.starts_with(b"HTTP/1.1 101"),
+        "{}",
+        String::from_utf8_lossy(&head)
+    );
     caller::round_trip(&mut socket, b"another protocol").unwrap();
 }
 
@@ -101,7 +151,11 @@ fn agent_injects_site_secret_and_strips_caller_token() {
     let mut site = Site::builder().start();
     let key = site.path("site.key");
     let secret = site.path("secret");
-    fs::write(&key, site.run_json(&["site-key", "new"])["key"].as_str().unwrap()).unwrap();
+    fs::write(
+        &key,
+        site.run_json(&["site-key", "new"])["key"].as_str().unwrap(),
+    )
+    .unwrap();
     fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     fs::write(&secret, "hunter2\n").unwrap();
     site.add_agent("agent-1", &["--site-key", key.to_str().unwrap()]);
@@ -109,28 +163,67 @@ fn agent_injects_site_secret_and_strips_caller_token() {
     let target = http_app::mirror();
     let file = secret.to_str().unwrap();
     let key = key.to_str().unwrap();
-    let set = ["secrets", "set", "shop", "--group", "site", "--from-file", file, "--site-key", key];
-    site.run(&[&set[..], &["--for", "other.corp:443"]].concat()).assert_success();
-    let address = site.create_resource_with("shop", target, &["--http", "user=app,password=secret:shop"]);
+    let set = [
+        "secrets",
+        "set",
+        "shop",
+        "--group",
+        "site",
+        "--from-file",
+        file,
+        "--site-key",
+        key,
+    ];
+    site.run(&[&set[..], &["--for", "other.corp:443"]].concat())
+        .assert_success();
+    let address =
+        site.create_resource_with("shop", target, &["--http", "user=app,password=secret:shop"]);
     let url = format!("https://{address}/");
     let token = create_caller_token(&site, "etl", "site/shop");
     let other = create_caller_token(&site, "other", "site/*");
     let bearer = |token: &str| format!("Authorization: Bearer {token}");
 
     let unknown = curl(&site, &[&url]);
-    assert!(unknown.contains("401") && unknown.contains("token required"), "{unknown}");
-    let plaintext = curl(&site, &["-H", &bearer(&token), "-d", "x", &format!("http://{address}/")]);
-    assert!(plaintext.contains("403") && plaintext.contains("requires TLS"), "{plaintext}");
+    assert!(
+        unknown.contains("401") && unknown.contains("token required"),
+        "{unknown}"
+    );
+    let plaintext = curl(
+        &site,
+        &[
+            "-H",
+            &bearer(&token),
+            "-d",
+            "x",
+            &format!("http://{address}/"),
+        ],
+    );
+    assert!(
+        plaintext.contains("403") && plaintext.contains("requires TLS"),
+        "{plaintext}"
+    );
     // The secret's policy must list the target, or an operator could direct the secret to any server.
     let withheld = curl(&site, &["-H", &bearer(&token), &url]);
-    assert!(withheld.contains("502") && withheld.contains("is not allowed to be sent to"), "{withheld}");
+    assert!(
+        withheld.contains("502") && withheld.contains("is not allowed to be sent to"),
+        "{withheld}"
+    );
 
-    site.run(&[&set[..], &["--for", &target.to_string(), "--min-tls", "none"]].concat()).assert_success();
+    site.run(
+        &[
+            &set[..],
+            &["--for", &target.to_string(), "--min-tls", "none"],
+        ]
+        .concat(),
+    )
+    .assert_success();
     let (response, _) = eventually("the agent has the new secret", TIMEOUT, || {
-        Some(curl(&site, &["-H", &bearer(&token), &url])).filter(|response| status_code(response) == "200")
+        Some(curl(&site, &["-H", &bearer(&token), &url]))
+            .filter(|response| status_code(response) == "200")
     });
     assert!(
-        response.contains("Authorization: Basic YXBwOmh1bnRlcjI=") && response.contains("Warren-Caller: etl"),
+        response.contains("Authorization: Basic YXBwOmh1bnRlcjI=")
+            && response.contains("Warren-Caller: etl"),
         "{response}"
     );
 
@@ -138,10 +231,15 @@ fn agent_injects_site_secret_and_strips_caller_token() {
     let login = format!("etl:{other}");
     let response = curl(&site, &["-u", &login, "-b", "a=1", &url]);
     assert!(response.contains("Warren-Caller: other"), "{response}");
-    assert!(!response.contains("wrn_") && !response.to_lowercase().contains("set-cookie"), "{response}");
+    assert!(
+        !response.contains("wrn_") && !response.to_lowercase().contains("set-cookie"),
+        "{response}"
+    );
     site.run(&["callers", "delete", "other"]).assert_success();
     let ((), elapsed) = eventually("the deleted token is rejected", TIMEOUT, || {
-        curl(&site, &["-u", &login, &url]).contains("401").then_some(())
+        curl(&site, &["-u", &login, &url])
+            .contains("401")
+            .then_some(())
     });
     println!("rejected {elapsed:?} after deletion");
 }
@@ -156,13 +254,18 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
     fs::write(&secret, "hun ter2\n").unwrap();
     // base64 of `warren:hun%20ter2`
     let login = http_app::oauth_token_server("Basic d2FycmVuOmh1biUyMHRlcjI=");
-    let policy = format!("for: '127.0.0.1:1024-65535', token_url: 'http://{login}/token', min_tls: none");
-    let settings = format!("secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n", secret.display());
+    let policy =
+        format!("for: '127.0.0.1:1024-65535', token_url: 'http://{login}/token', min_tls: none");
+    let settings = format!(
+        "secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n",
+        secret.display()
+    );
     fs::write(&file, settings).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
-    let oauth =
-        format!("token_url=http://{login}/token,client_id=warren,client_secret=secret:erp,scope=orders");
+    let oauth = format!(
+        "token_url=http://{login}/token,client_id=warren,client_secret=secret:erp,scope=orders"
+    );
     let address = site.create_resource_with("erp", http_app::mirror(), &["--http", &oauth]);
     let token = create_caller_token(&site, "etl", "site/erp");
     let get = |path: &str| {
@@ -171,12 +274,21 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
     };
     let issued_token = |path: &str| {
         let response = get(path);
-        let (_, rest) =
-            response.split_once("Authorization: Bearer granted-").unwrap_or_else(|| panic!("{response}"));
-        rest.split_whitespace().next().unwrap().parse::<u32>().unwrap()
+        let (_, rest) = response
+            .split_once("Authorization: Bearer granted-")
+            .unwrap_or_else(|| panic!("{response}"));
+        rest.split_whitespace()
+            .next()
+            .unwrap()
+            .parse::<u32>()
+            .unwrap()
     };
     let first = issued_token("/");
-    assert_eq!((issued_token("/"), issued_token("/locked")), (first, first), "a valid token is reused");
+    assert_eq!(
+        (issued_token("/"), issued_token("/locked")),
+        (first, first),
+        "a valid token is reused"
+    );
     eventually("a rejected token is replaced", TIMEOUT, || {
         issued_token("/locked");
         (issued_token("/") > first).then_some(())
@@ -185,12 +297,16 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
     // With another scope, the agent has no previous value to fall back to.
     fs::write(&secret, "wrong").unwrap();
     let other = oauth.replace("scope=orders", "scope=stock");
-    site.run(&["resources", "update", "erp", "--http", &other]).assert_success();
+    site.run(&["resources", "update", "erp", "--http", &other])
+        .assert_success();
     let (refused, _) = eventually("the token endpoint rejects the secret", TIMEOUT, || {
         get("/locked");
         Some(get("/")).filter(|response| response.contains("invalid_client"))
     });
-    assert!(refused.contains("502") && !refused.contains("wrong"), "{refused}");
+    assert!(
+        refused.contains("502") && !refused.contains("wrong"),
+        "{refused}"
+    );
 }
 
 /// An agent serves many requests on one session. A changed secret or target applies to the next request.
@@ -203,34 +319,73 @@ fn requests_reuse_sessions_and_pick_up_config_changes() {
     let file = site.path("agent.yaml");
     fs::write(&secret, "first").unwrap();
     let policy = "for: '127.0.0.1:1024-65535', min_tls: none";
-    let settings = format!("secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n", secret.display());
+    let settings = format!(
+        "secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n",
+        secret.display()
+    );
     fs::write(&file, settings).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
     let metrics = site.agents[0].process.address("metrics");
-    let address = site.create_resource_with("erp", http_app::mirror(), &["--http", "bearer=secret:erp"]);
-    let bearer = format!("Authorization: Bearer {}", create_caller_token(&site, "etl", "site/erp"));
+    let address =
+        site.create_resource_with("erp", http_app::mirror(), &["--http", "bearer=secret:erp"]);
+    let bearer = format!(
+        "Authorization: Bearer {}",
+        create_caller_token(&site, "etl", "site/erp")
+    );
     let url = format!("https://{address}/");
     let get = |times: usize| curl(&site, &[&["-H", &bearer][..], &vec![&*url; times]].concat());
-    let opened =
-        || http::sum_samples(&http::metrics(metrics), "warren_agent_sessions_total", "result=\"ok\"");
+    let opened = || {
+        http::sum_samples(
+            &http::metrics(metrics),
+            "warren_agent_sessions_total",
+            "result=\"ok\"",
+        )
+    };
 
     let before = opened();
     let response = get(50);
-    assert_eq!(response.matches("Authorization: Bearer first").count(), 50, "{response}");
-    assert!(opened() - before < 25.0, "{} sessions for 50 requests", opened() - before);
-    assert_eq!(site.sessions("erp").len(), 50, "each request has its record");
+    assert_eq!(
+        response.matches("Authorization: Bearer first").count(),
+        50,
+        "{response}"
+    );
+    assert!(
+        opened() - before < 25.0,
+        "{} sessions for 50 requests",
+        opened() - before
+    );
+    assert_eq!(
+        site.sessions("erp").len(),
+        50,
+        "each request has its record"
+    );
     let labels = "resource=\"erp\",status=\"2xx\"";
-    assert_eq!(http::sum_samples(&http::metrics(metrics), "warren_agent_requests_total", labels), 50.0);
+    assert_eq!(
+        http::sum_samples(
+            &http::metrics(metrics),
+            "warren_agent_requests_total",
+            labels
+        ),
+        50.0
+    );
     for round in 0..5 {
         let value = format!("value-{round}");
         fs::write(&secret, &value).unwrap();
         let response = get(1);
-        assert!(response.contains(&format!("Authorization: Bearer {value}")), "{response}");
+        assert!(
+            response.contains(&format!("Authorization: Bearer {value}")),
+            "{response}"
+        );
         let target = http_app::mirror().to_string();
-        site.run(&["resources", "update", "erp", "--target", &target]).assert_success();
+        site.run(&["resources", "update", "erp", "--target", &target])
+            .assert_success();
         let response = get(2);
-        assert_eq!(response.matches(&format!("Host: {target}")).count(), 2, "{response}");
+        assert_eq!(
+            response.matches(&format!("Host: {target}")).count(),
+            2,
+            "{response}"
+        );
     }
 }
 
@@ -240,8 +395,11 @@ fn requests_reuse_sessions_and_pick_up_config_changes() {
 fn slow_caller_gets_full_response_and_token_deletion_aborts_pending_request() {
     require(&REQUIRED_TOOLS);
     let site = Site::with_agents(1);
-    let address =
-        site.create_resource_with("shop", http_app::mirror(), &["--http", "on", "--callers", "token"]);
+    let address = site.create_resource_with(
+        "shop",
+        http_app::mirror(),
+        &["--http", "on", "--callers", "token"],
+    );
     let token = create_caller_token(&site, "etl", "site/shop");
     let args = [
         "connect",
@@ -255,9 +413,16 @@ fn slow_caller_gets_full_response_and_token_deletion_aborts_pending_request() {
         "--listen",
         "127.0.0.1:0",
     ];
-    let mut connect =
-        Process::start("connect", &site.path("connect"), &args.map(str::to_owned), &LaunchEnv::default());
-    let local = connect.wait_ready()["endpoints"][0]["listen"].as_str().unwrap().to_owned();
+    let mut connect = Process::start(
+        "connect",
+        &site.path("connect"),
+        &args.map(str::to_owned),
+        &LaunchEnv::default(),
+    );
+    let local = connect.wait_ready()["endpoints"][0]["listen"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let slow_args = [
         "--http1.0",
         "--limit-rate",
@@ -268,16 +433,28 @@ fn slow_caller_gets_full_response_and_token_deletion_aborts_pending_request() {
         "%{size_download}",
         &format!("http://{local}/large"),
     ];
-    assert_eq!(curl(&site, &slow_args), http_app::LARGE_BODY_LEN.to_string());
-    let rebound = curl(&site, &["-H", "Host: evil.example", &format!("http://{local}/")]);
-    assert!(rebound.contains("421") && rebound.contains("DNS rebinding"), "{rebound}");
+    assert_eq!(
+        curl(&site, &slow_args),
+        http_app::LARGE_BODY_LEN.to_string()
+    );
+    let rebound = curl(
+        &site,
+        &["-H", "Host: evil.example", &format!("http://{local}/")],
+    );
+    assert!(
+        rebound.contains("421") && rebound.contains("DNS rebinding"),
+        "{rebound}"
+    );
 
     let never = format!("https://{address}/never");
     let bearer = format!("Authorization: Bearer {token}");
     thread::scope(|scope| {
         let pending = scope.spawn(|| curl(&site, &["-H", &bearer, &never]));
         eventually("the request is pending", TIMEOUT, || {
-            site.sessions("shop").iter().any(|record| record.to_string().contains("GET /never")).then_some(())
+            site.sessions("shop")
+                .iter()
+                .any(|record| record.to_string().contains("GET /never"))
+                .then_some(())
         });
         site.run(&["callers", "delete", "etl"]).assert_success();
         let response = pending.join().unwrap();
@@ -290,13 +467,17 @@ fn no_request_fails_when_agents_are_killed() {
     let mut site = Site::with_agents(3);
     let address = site.create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
     let until = Instant::now() + Duration::from_secs(8);
-    let callers: Vec<_> =
-        (0..8).map(|_| thread::spawn(move || send_requests_until(address, until))).collect();
+    let callers: Vec<_> = (0..8)
+        .map(|_| thread::spawn(move || send_requests_until(address, until)))
+        .collect();
     for number in 0..2 {
         assert_holds("the load runs", Duration::from_secs(2), || true);
         site.agents[number].process.kill();
     }
-    let response_count: usize = callers.into_iter().map(|caller| caller.join().unwrap()).sum();
+    let response_count: usize = callers
+        .into_iter()
+        .map(|caller| caller.join().unwrap())
+        .sum();
     assert!(response_count > 100, "{response_count} answers");
 }
 
@@ -306,16 +487,24 @@ fn send_requests_until(address: SocketAddr, until: Instant) -> usize {
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut response_count = 0;
     while Instant::now() < until {
-        socket.write_all(b"GET /x HTTP/1.1\r\nhost: shop\r\n\r\n").unwrap();
+        socket
+            .write_all(b"GET /x HTTP/1.1\r\nhost: shop\r\n\r\n")
+            .unwrap();
         let mut response = Vec::new();
         let mut chunk = [0; 4_096];
         // The target echoes the request's headers as the response body.
-        while !(response.ends_with(b"\r\n\r\n") && response.windows(6).any(|part| part == b"GET /x")) {
+        while !(response.ends_with(b"\r\n\r\n")
+            && response.windows(6).any(|part| part == b"GET /x"))
+        {
             let count = uninterrupted(|| socket.read(&mut chunk)).unwrap();
             assert!(count > 0, "cut: {}", String::from_utf8_lossy(&response));
             response.extend_from_slice(&chunk[..count]);
         }
-        assert!(response.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&response));
+        assert!(
+            response.starts_with(b"HTTP/1.1 200"),
+            "{}",
+            String::from_utf8_lossy(&response)
+        );
         response_count += 1;
     }
     response_count

@@ -33,20 +33,30 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
         ["erp.corp", "site"].map(|name| generate_simple_self_signed([name.into()]).unwrap());
     let target = start_mtls_server(&server, &certificate).to_string();
     let set = |name: &str, text: &str, server: &str| {
-        site.set_secret(name, text, &["--for", server, "--virtual-host", "erp.corp"]).assert_success();
+        site.set_secret(name, text, &["--for", server, "--virtual-host", "erp.corp"])
+            .assert_success();
     };
     let key_pair_pem = certificate.cert.pem() + &certificate.signing_key.serialize_pem();
     set("ca", &server.cert.pem(), &target);
     set("own", &key_pair_pem, &target);
-    set("mixed", &(certificate.cert.pem() + &server.signing_key.serialize_pem()), &target);
+    set(
+        "mixed",
+        &(certificate.cert.pem() + &server.signing_key.serialize_pem()),
+        &target,
+    );
     let resource = |name: &str, extra: &str| {
         let http = format!("tls=ca:ca,host=erp.corp{extra}");
-        format!("https://{}/", site.create_resource_with(name, &target, &["--http", &http]))
+        format!(
+            "https://{}/",
+            site.create_resource_with(name, &target, &["--http", &http])
+        )
     };
     let login = format!("etl:{}", create_caller_token(&site, "etl", "site/*"));
     let expect_response = |url: &str, expected: &str| {
         eventually(expected, Duration::from_secs(20), || {
-            curl(&site, &["-u", &login, url]).contains(expected).then_some(())
+            curl(&site, &["-u", &login, url])
+                .contains(expected)
+                .then_some(())
         });
     };
     let with = resource("with", ",client_certificate=secret:own");
@@ -54,10 +64,23 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
     expect_response(&with, "hello, site");
     assert!(curl(&site, &[&without]).contains("hello, anonymous"));
     assert!(curl(&site, &[&with]).contains("token required"));
-    let misnamed = site.create_resource_with("misnamed", &target, &["--http", "tls=ca:ca,host=other.corp"]);
-    expect_response(&format!("https://{misnamed}/"), "does not match the hostname");
-    expect_response(&resource("mixed", ",client_certificate=secret:mixed"), "the private key does not match");
-    expect_response(&resource("thief", ",user=x,password=secret:own"), "contains a private key");
+    let misnamed = site.create_resource_with(
+        "misnamed",
+        &target,
+        &["--http", "tls=ca:ca,host=other.corp"],
+    );
+    expect_response(
+        &format!("https://{misnamed}/"),
+        "does not match the hostname",
+    );
+    expect_response(
+        &resource("mixed", ",client_certificate=secret:mixed"),
+        "the private key does not match",
+    );
+    expect_response(
+        &resource("thief", ",user=x,password=secret:own"),
+        "contains a private key",
+    );
 
     // The resource's CA does not count as verification for a secret. Only the policy's CA does.
     let [trusted, untrusted] =
@@ -66,8 +89,16 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
             site.path(name).display().to_string()
         });
     let set_verified = |name: &str, text: &str, ca: &str| {
-        let policy =
-            ["--for", &target, "--virtual-host", "erp.corp", "--min-tls", "verify", "--server-ca", ca];
+        let policy = [
+            "--for",
+            &target,
+            "--virtual-host",
+            "erp.corp",
+            "--min-tls",
+            "verify",
+            "--server-ca",
+            ca,
+        ];
         site.set_secret(name, text, &policy).assert_success();
     };
     set("token", "hunter2", &target);
@@ -82,21 +113,38 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
 
     set("own", &key_pair_pem, "other.corp:443");
     expect_response(&with, "is not allowed to be sent to");
-    let plaintext =
-        site.run(&["resources", "update", "with", "--http", "tls=off,client_certificate=secret:own"]);
-    assert!(format!("{plaintext:?}").contains("http.client_certificate: requires TLS"), "{plaintext:?}");
+    let plaintext = site.run(&[
+        "resources",
+        "update",
+        "with",
+        "--http",
+        "tls=off,client_certificate=secret:own",
+    ]);
+    assert!(
+        format!("{plaintext:?}").contains("http.client_certificate: requires TLS"),
+        "{plaintext:?}"
+    );
 }
 
 /// Starts an HTTPS server whose response says whether the client presented the site's certificate.
-fn start_mtls_server(certificate: &CertifiedKey<KeyPair>, site: &CertifiedKey<KeyPair>) -> SocketAddr {
+fn start_mtls_server(
+    certificate: &CertifiedKey<KeyPair>,
+    site: &CertifiedKey<KeyPair>,
+) -> SocketAddr {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(site.cert.der().clone()).unwrap();
     let callers = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let config = config.with_client_cert_verifier(callers.allow_unauthenticated().build().unwrap());
     let key = certificate.signing_key.serialize_der().try_into().unwrap();
-    let config = Arc::new(config.with_single_cert(vec![certificate.cert.der().clone()], key).unwrap());
+    let config = Arc::new(
+        config
+            .with_single_cert(vec![certificate.cert.der().clone()], key)
+            .unwrap(),
+    );
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
@@ -108,14 +156,23 @@ fn start_mtls_server(certificate: &CertifiedKey<KeyPair>, site: &CertifiedKey<Ke
     address
 }
 
-fn serve_connection(mut reader: BufReader<StreamOwned<ServerConnection, TcpStream>>) -> io::Result<()> {
+fn serve_connection(
+    mut reader: BufReader<StreamOwned<ServerConnection, TcpStream>>,
+) -> io::Result<()> {
     let mut line = String::new();
     while reader.read_line(&mut line)? > 0 {
         if std::mem::take(&mut line) == "\r\n" {
             let tls = reader.get_mut();
-            let text =
-                if tls.conn.peer_certificates().is_some() { "hello, site" } else { "hello, anonymous" };
-            write!(tls, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}", text.len())?;
+            let text = if tls.conn.peer_certificates().is_some() {
+                "hello, site"
+            } else {
+                "hello, anonymous"
+            };
+            write!(
+                tls,
+                "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}",
+                text.len()
+            )?;
         }
     }
     Ok(())

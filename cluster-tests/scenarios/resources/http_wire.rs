@@ -39,7 +39,10 @@ pub(crate) struct WireClient {
 
 impl WireMessage {
     pub(crate) fn new(line: impl Into<String>) -> Self {
-        Self { line: line.into(), ..Self::default() }
+        Self {
+            line: line.into(),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn request(method: &str, target: &str) -> Self {
@@ -58,7 +61,10 @@ impl WireMessage {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let found = self.headers.iter().find(|(found, _)| found.eq_ignore_ascii_case(name));
+        let found = self
+            .headers
+            .iter()
+            .find(|(found, _)| found.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.as_str())
     }
 
@@ -80,7 +86,8 @@ impl WireMessage {
     }
 
     pub(crate) fn closes_connection(&self) -> bool {
-        self.header("connection").is_some_and(|value| value.contains("close"))
+        self.header("connection")
+            .is_some_and(|value| value.contains("close"))
     }
 
     /// Returns whether this response to a request with `method` has a body (RFC 9112, section 6.3).
@@ -89,7 +96,11 @@ impl WireMessage {
     }
 
     pub(crate) fn write_head(&self, stream: &mut WireStream) -> io::Result<()> {
-        let interim: String = self.interim.iter().map(|line| format!("{line}\r\n\r\n")).collect();
+        let interim: String = self
+            .interim
+            .iter()
+            .map(|line| format!("{line}\r\n\r\n"))
+            .collect();
         let head = format!("{interim}{}\r\n{}", self.line, format_fields(&self.headers));
         stream.get_mut().write_all(&to_bytes(&head))
     }
@@ -99,25 +110,34 @@ impl WireMessage {
             return stream.get_mut().write_all(&self.body.0);
         }
         for chunk in self.body.0.chunks(self.body.0.len() / 3 + 1) {
-            stream
-                .get_mut()
-                .write_all(&[format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat())?;
+            stream.get_mut().write_all(
+                &[format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat(),
+            )?;
         }
-        stream.get_mut().write_all(&to_bytes(&format!("0\r\n{}", format_fields(&self.trailers))))
+        stream.get_mut().write_all(&to_bytes(&format!(
+            "0\r\n{}",
+            format_fields(&self.trailers)
+        )))
     }
 
     pub(crate) fn write(&self, stream: &mut WireStream) -> io::Result<()> {
-        self.write_head(stream).and_then(|()| self.write_body(stream))
+        self.write_head(stream)
+            .and_then(|()| self.write_body(stream))
     }
 
     pub(crate) fn read_head(stream: &mut WireStream) -> io::Result<Self> {
-        Ok(Self { line: read_line(stream)?, headers: read_fields(stream)?, ..Self::default() })
+        Ok(Self {
+            line: read_line(stream)?,
+            headers: read_fields(stream)?,
+            ..Self::default()
+        })
     }
 
     pub(crate) fn read_body(&mut self, stream: &mut WireStream) -> io::Result<()> {
         if self.is_chunked() {
             loop {
-                let size = usize::from_str_radix(&read_line(stream)?, 16).map_err(io::Error::other)?;
+                let size =
+                    usize::from_str_radix(&read_line(stream)?, 16).map_err(io::Error::other)?;
                 if size == 0 {
                     self.trailers = read_fields(stream)?;
                     return Ok(());
@@ -128,7 +148,9 @@ impl WireMessage {
         }
         match self.header("content-length").map(str::parse::<usize>) {
             Some(size) => self.read_exactly(stream, size.map_err(io::Error::other)?),
-            None if self.line.starts_with("HTTP/") => stream.read_to_end(&mut self.body.0).map(drop),
+            None if self.line.starts_with("HTTP/") => {
+                stream.read_to_end(&mut self.body.0).map(drop)
+            }
             None => Ok(()),
         }
     }
@@ -145,27 +167,40 @@ impl fmt::Debug for Content {
         let mut hasher = DefaultHasher::new();
         self.0.hash(&mut hasher);
         let start = self.0[..self.0.len().min(24)].escape_ascii();
-        write!(f, "{} bytes (hash {:04x}) \"{start}\"", self.0.len(), hasher.finish() & 0xffff)
+        write!(
+            f,
+            "{} bytes (hash {:04x}) \"{start}\"",
+            self.0.len(),
+            hasher.finish() & 0xffff
+        )
     }
 }
 
 impl WireClient {
     pub(crate) fn new(address: SocketAddr) -> Self {
-        Self { address, stream: None }
+        Self {
+            address,
+            stream: None,
+        }
     }
 
     /// Sends a request. If that fails, the response's status line holds the error.
     pub(crate) fn send(&mut self, request: &WireMessage) -> WireMessage {
-        self.try_send(request).unwrap_or_else(|error| WireMessage::new(format!("failed: {error}")))
+        self.try_send(request)
+            .unwrap_or_else(|error| WireMessage::new(format!("failed: {error}")))
     }
 
     fn try_send(&mut self, request: &WireMessage) -> io::Result<WireMessage> {
-        let mut stream = self.stream.take().map_or_else(|| connect(self.address), Ok)?;
+        let mut stream = self
+            .stream
+            .take()
+            .map_or_else(|| connect(self.address), Ok)?;
         request.write(&mut stream)?;
         let mut response = WireMessage::read_head(&mut stream)?;
         let mut interim = Vec::new();
         while response.status() < 200 {
-            interim.push(std::mem::replace(&mut response, WireMessage::read_head(&mut stream)?).line);
+            interim
+                .push(std::mem::replace(&mut response, WireMessage::read_head(&mut stream)?).line);
         }
         response.interim = interim;
         if response.has_body(request.word(0)) {
@@ -207,15 +242,36 @@ pub(crate) fn start_connect(site: &Site, resource: &str) -> (Process, SocketAddr
     let api = site.url();
     let ca = site.ca_path();
     let token = created["token"].as_str().unwrap();
-    let args = ["connect", resource, "--api", &api, "--ca", &ca, "--token", token, "--listen", "127.0.0.1:0"];
-    let mut process =
-        Process::start("connect", &site.path("connect"), &args.map(str::to_owned), &LaunchEnv::default());
-    let address = process.wait_ready()["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
+    let args = [
+        "connect",
+        resource,
+        "--api",
+        &api,
+        "--ca",
+        &ca,
+        "--token",
+        token,
+        "--listen",
+        "127.0.0.1:0",
+    ];
+    let mut process = Process::start(
+        "connect",
+        &site.path("connect"),
+        &args.map(str::to_owned),
+        &LaunchEnv::default(),
+    );
+    let address = process.wait_ready()["endpoints"][0]["listen"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
     (process, address)
 }
 
 pub(crate) fn to_bytes(text: &str) -> Vec<u8> {
-    text.chars().map(|byte| u8::try_from(byte).unwrap()).collect()
+    text.chars()
+        .map(|byte| u8::try_from(byte).unwrap())
+        .collect()
 }
 
 pub(crate) fn to_text(bytes: &[u8]) -> String {
@@ -223,13 +279,19 @@ pub(crate) fn to_text(bytes: &[u8]) -> String {
 }
 
 fn format_fields(fields: &[(String, String)]) -> String {
-    fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect::<String>() + "\r\n"
+    fields
+        .iter()
+        .map(|(name, value)| format!("{name}: {value}\r\n"))
+        .collect::<String>()
+        + "\r\n"
 }
 
 fn read_line(stream: &mut WireStream) -> io::Result<String> {
     let mut line = Vec::new();
     stream.read_until(b'\n', &mut line)?;
-    line.strip_suffix(b"\r\n").map(to_text).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    line.strip_suffix(b"\r\n")
+        .map(to_text)
+        .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 fn read_fields(stream: &mut WireStream) -> io::Result<Fields> {

@@ -25,7 +25,10 @@ fn write_at(path: &Path, content: &str, unix_time_ms: u64) {
 
 /// Returns a file's content and its modification time in seconds.
 fn describe(path: &Path) -> Option<(String, i64)> {
-    Some((fs::read_to_string(path).ok()?, path.metadata().ok()?.mtime()))
+    Some((
+        fs::read_to_string(path).ok()?,
+        path.metadata().ok()?.mtime(),
+    ))
 }
 
 #[test]
@@ -36,13 +39,31 @@ fn rclone_sync_sees_every_change_in_both_directions() {
     let folder = site.path("drop");
     let config = site.path("agent.yaml");
     fs::create_dir(&folder).unwrap();
-    fs::write(&config, format!("folders: {{drop: {{path: '{}', writable: true}}}}", folder.display()))
-        .unwrap();
+    fs::write(
+        &config,
+        format!(
+            "folders: {{drop: {{path: '{}', writable: true}}}}",
+            folder.display()
+        ),
+    )
+    .unwrap();
     site.add_agent("agent", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);
-    let create =
-        ["resources", "create", "drop", "--group", "site", "--folder", "drop", "--listen", "127.0.0.1:0"];
-    let url = format!("https://{}", site.run_json(&create)["listen"].as_str().unwrap());
+    let create = [
+        "resources",
+        "create",
+        "drop",
+        "--group",
+        "site",
+        "--folder",
+        "drop",
+        "--listen",
+        "127.0.0.1:0",
+    ];
+    let url = format!(
+        "https://{}",
+        site.run_json(&create)["listen"].as_str().unwrap()
+    );
     let token = super::http_resources::create_caller_token(&site, "etl", "site/drop");
     let keys = site.run_json(&["s3-keys", "--token", &token]);
     let [key, secret] = ["AccessKeyId", "SecretAccessKey"].map(|name| keys[name].as_str().unwrap());
@@ -56,15 +77,34 @@ fn rclone_sync_sees_every_change_in_both_directions() {
     fs::write(site.path("rclone.conf"), remotes).unwrap();
     let rclone = |args: &[&str]| {
         let mut rclone = Command::new("rclone");
-        rclone.args(args).args(["--retries", "1", "--low-level-retries", "1", "--ca-cert", &site.ca_path()]);
-        rclone.arg("--config").arg(site.path("rclone.conf")).env("NO_PROXY", "*").env_remove("AWS_CA_BUNDLE");
+        rclone.args(args).args([
+            "--retries",
+            "1",
+            "--low-level-retries",
+            "1",
+            "--ca-cert",
+            &site.ca_path(),
+        ]);
+        rclone
+            .arg("--config")
+            .arg(site.path("rclone.conf"))
+            .env("NO_PROXY", "*")
+            .env_remove("AWS_CA_BUNDLE");
         let output = rclone.output().unwrap();
-        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     };
 
     let mut failures = Vec::new();
     // WebDAV has whole seconds. Over S3, the edits are within one second.
-    for (remote, bucket, step_ms) in [("webdav", "", 1_000), ("s3", "drop/", 1), ("multipart", "drop/", 1)] {
+    for (remote, bucket, step_ms) in [
+        ("webdav", "", 1_000),
+        ("s3", "drop/", 1),
+        ("multipart", "drop/", 1),
+    ] {
         let local_dir = site.path(remote);
         let remote_dir = format!("{remote}:{bucket}{remote}");
         fs::create_dir(&local_dir).unwrap();
@@ -75,7 +115,9 @@ fn rclone_sync_sees_every_change_in_both_directions() {
             let local = describe(&local);
             let at_site = describe(&at_site);
             if local != at_site || local.as_ref().is_none_or(|(found, _)| found != content) {
-                failures.push(format!("{remote}, {step}: local {local:?}, site {at_site:?}"));
+                failures.push(format!(
+                    "{remote}, {step}: local {local:?}, site {at_site:?}"
+                ));
             }
         };
         let time = |steps: u64| 1_600_000_000_000 + steps * step_ms;
@@ -93,7 +135,12 @@ fn rclone_sync_sees_every_change_in_both_directions() {
             check("download", content);
         }
         // This sends a PROPPATCH, or copies the object onto itself.
-        rclone(&["touch", "--timestamp", "2011-03-13T07:06:40", &format!("{remote_dir}/{NAME}")]);
+        rclone(&[
+            "touch",
+            "--timestamp",
+            "2011-03-13T07:06:40",
+            &format!("{remote_dir}/{NAME}"),
+        ]);
         write_at(&local, "price: 400", 1_300_000_000_000);
         check("touch", "price: 400");
         let inode = at_site.metadata().unwrap().ino();

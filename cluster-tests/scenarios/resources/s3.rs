@@ -7,7 +7,10 @@ use warren_testkit::{
     requirements::{Requirement, require},
 };
 
-const CLIENT_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/resources/s3/client.py");
+const CLIENT_SCRIPT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/scenarios/resources/s3/client.py"
+);
 
 /// Runs the boto3 script against `address` with S3 keys derived from `token`, and returns its output.
 fn run_boto3_client(site: &Site, address: &str, token: &str, args: &[&str]) -> String {
@@ -17,9 +20,19 @@ fn run_boto3_client(site: &Site, address: &str, token: &str, args: &[&str]) -> S
     let output = Command::new("python3")
         .arg(CLIENT_SCRIPT)
         .args(args)
-        .envs([("AWS_ACCESS_KEY_ID", key("AccessKeyId")), ("AWS_SECRET_ACCESS_KEY", key("SecretAccessKey"))])
-        .envs([("AWS_ENDPOINT_URL", address.to_owned()), ("AWS_CA_BUNDLE", site.ca_path())])
-        .envs([("AWS_REGION", "us-east-1"), ("NO_PROXY", "*"), ("AWS_EC2_METADATA_DISABLED", "true")])
+        .envs([
+            ("AWS_ACCESS_KEY_ID", key("AccessKeyId")),
+            ("AWS_SECRET_ACCESS_KEY", key("SecretAccessKey")),
+        ])
+        .envs([
+            ("AWS_ENDPOINT_URL", address.to_owned()),
+            ("AWS_CA_BUNDLE", site.ca_path()),
+        ])
+        .envs([
+            ("AWS_REGION", "us-east-1"),
+            ("NO_PROXY", "*"),
+            ("AWS_EC2_METADATA_DISABLED", "true"),
+        ])
         .output()
         .unwrap();
     let out = String::from_utf8_lossy(&output.stdout);
@@ -50,9 +63,21 @@ fn boto3_uses_folder_and_multipart_upload_survives_agent_crash() {
     let created = site.run_json(&["callers", "create", "etl", "--allow", "site/*"]);
     let token = created["token"].as_str().unwrap();
     let create_resource = |name: &str, folder: &str| {
-        let create =
-            ["resources", "create", name, "--group", "site", "--folder", folder, "--listen", "127.0.0.1:0"];
-        format!("https://{}", site.run_json(&create)["listen"].as_str().unwrap())
+        let create = [
+            "resources",
+            "create",
+            name,
+            "--group",
+            "site",
+            "--folder",
+            folder,
+            "--listen",
+            "127.0.0.1:0",
+        ];
+        format!(
+            "https://{}",
+            site.run_json(&create)["listen"].as_str().unwrap()
+        )
     };
     // The bucket may have the name of the resource or of the folder.
     let drop = create_resource("other", "drop");
@@ -63,11 +88,30 @@ fn boto3_uses_folder_and_multipart_upload_survives_agent_crash() {
     run_boto3_client(&site, &drop, token, &["other_port", &read_only]);
     let api = site.url();
     let ca = site.ca_path();
-    let connect =
-        ["connect", "site/other", "--api", &api, "--ca", &ca, "--token", token, "--listen", "127.0.0.1:0"];
-    let mut connect =
-        Process::start("connect", &site.path("connect"), &connect.map(str::to_owned), &LaunchEnv::default());
-    let local = format!("http://{}", connect.wait_ready()["endpoints"][0]["listen"].as_str().unwrap());
+    let connect = [
+        "connect",
+        "site/other",
+        "--api",
+        &api,
+        "--ca",
+        &ca,
+        "--token",
+        token,
+        "--listen",
+        "127.0.0.1:0",
+    ];
+    let mut connect = Process::start(
+        "connect",
+        &site.path("connect"),
+        &connect.map(str::to_owned),
+        &LaunchEnv::default(),
+    );
+    let local = format!(
+        "http://{}",
+        connect.wait_ready()["endpoints"][0]["listen"]
+            .as_str()
+            .unwrap()
+    );
     for address in [&drop, &local] {
         run_boto3_client(&site, address, token, &["pages", token]);
     }
@@ -75,9 +119,14 @@ fn boto3_uses_folder_and_multipart_upload_survives_agent_crash() {
 
     let upload = run_boto3_client(&site, &drop, token, &["begin"]);
     site.agents[0].process.kill();
-    let finish: Vec<&str> = ["finish"].into_iter().chain(upload.split_whitespace()).collect();
+    let finish: Vec<&str> = ["finish"]
+        .into_iter()
+        .chain(upload.split_whitespace())
+        .collect();
     run_boto3_client(&site, &drop, token, &finish);
-    let names = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names = fs::read_dir(&folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let hidden: Vec<String> = names.filter(|name| name.starts_with('.')).collect();
     assert_eq!(hidden, [".warren-part-id"]);
 }

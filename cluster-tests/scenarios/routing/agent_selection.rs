@@ -10,25 +10,42 @@ use warren_testkit::{AgentProcess, GROUP, Site, assert_holds, caller, eventually
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts an agent as a container would be. `host` names its data directory, and `port` is `APP_PORT`.
-fn quick_start(site: &Site, token: &str, host: &str, name: &str, port: Option<u16>) -> AgentProcess {
+fn quick_start(
+    site: &Site,
+    token: &str,
+    host: &str,
+    name: &str,
+    port: Option<u16>,
+) -> AgentProcess {
     let mut env = vec![
         ("WARREN_URL", site.url()),
         ("REGISTRATION_JWT", token.to_owned()),
         ("WARREN_CA", site.ca_path()),
         ("NAME", name.to_owned()),
-        ("WARREN_DATA_DIR", site.path(host).join("data").display().to_string()),
+        (
+            "WARREN_DATA_DIR",
+            site.path(host).join("data").display().to_string(),
+        ),
         ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
     ];
     if let Some(port) = port {
-        env.extend([("APP_HOST", "localhost".to_owned()), ("APP_PORT", port.to_string())]);
+        env.extend([
+            ("APP_HOST", "localhost".to_owned()),
+            ("APP_PORT", port.to_string()),
+        ]);
     }
     let mut agent = site.launch_agent(host, vec!["agent".to_owned()], &env);
-    agent.id = agent.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    agent.id = agent.process.wait_ready()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     agent
 }
 
 fn show(site: &Site, resource: &str) -> Value {
-    site.run(&["resources", "show", resource, "--group", GROUP]).try_json().unwrap_or_default()
+    site.run(&["resources", "show", resource, "--group", GROUP])
+        .try_json()
+        .unwrap_or_default()
 }
 
 /// Waits until the resource's port leads to a target, and returns the port's address.
@@ -42,7 +59,8 @@ fn wait_until_served(site: &Site, resource: &str) -> SocketAddr {
 
 /// Opens 20 sessions, and returns the distinct responses.
 pub(crate) fn responses(address: SocketAddr) -> Vec<String> {
-    let texts = (0..20).map(|_| caller::read_text(address).unwrap_or_else(|error| error.to_string()));
+    let texts =
+        (0..20).map(|_| caller::read_text(address).unwrap_or_else(|error| error.to_string()));
     texts.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
@@ -51,34 +69,59 @@ fn serving_agents(site: &Site, resource: &str) -> Vec<String> {
 }
 
 fn has_condition(subject: &Value, code: &str) -> bool {
-    subject["conditions"].as_array().is_some_and(|all| all.iter().any(|condition| condition["code"] == code))
+    subject["conditions"]
+        .as_array()
+        .is_some_and(|all| all.iter().any(|condition| condition["code"] == code))
 }
 
 #[test]
 fn quick_start_resource_is_served_only_by_the_agents_that_declare_it() {
     let site = Site::builder().start();
     let token = site.create_token(&[]);
-    let [orders_port, staging_port] = ["orders", "staging"].map(|text| Some(target::greeter(text).port()));
+    let [orders_port, staging_port] =
+        ["orders", "staging"].map(|text| Some(target::greeter(text).port()));
     let orders = quick_start(&site, &token, "host-1", "orders", orders_port);
     let mut staging = quick_start(&site, &token, "host-2", "staging", staging_port);
     site.wait_for_members(2);
     let assert_isolated = || {
         for (name, agent) in [("orders", &orders), ("staging", &staging)] {
             assert_eq!(responses(wait_until_served(&site, name)), [name]);
-            assert_eq!(serving_agents(&site, name), [agent.id.as_str()], "sessions to {name} crossed hosts");
+            assert_eq!(
+                serving_agents(&site, name),
+                [agent.id.as_str()],
+                "sessions to {name} crossed hosts"
+            );
             assert_eq!(show(&site, name)["total_agents"], 1);
         }
     };
     assert_isolated();
     let drain = site.run(&["agents", "drain", &orders.id]);
-    assert!(drain.stderr.contains("last_agent_for_resource"), "{drain:?}");
+    assert!(
+        drain.stderr.contains("last_agent_for_resource"),
+        "{drain:?}"
+    );
 
     // An operator's edits keep the restriction.
-    site.run_json(&["resources", "update", "orders", "--policy", "round_robin", "--description", "before"]);
+    site.run_json(&[
+        "resources",
+        "update",
+        "orders",
+        "--policy",
+        "round_robin",
+        "--description",
+        "before",
+    ]);
     let document = site.run_text(&["config", "get", "--group", GROUP]).stdout;
     let file = site.path("site.yaml");
     fs::write(&file, document.replace("before", "after")).unwrap();
-    site.run_json(&["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()]);
+    site.run_json(&[
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "-f",
+        file.to_str().unwrap(),
+    ]);
     assert_eq!(show(&site, "orders")["description"], "after");
     assert_isolated();
 
@@ -95,7 +138,9 @@ fn quick_start_resource_is_served_only_by_the_agents_that_declare_it() {
     let address = wait_until_served(&site, "orders");
     eventually("both agents serve the resource", TIMEOUT, || {
         assert_eq!(responses(address), ["orders"]);
-        serving_agents(&site, "orders").contains(&third.id).then_some(())
+        serving_agents(&site, "orders")
+            .contains(&third.id)
+            .then_some(())
     });
 
     let address = wait_until_served(&site, "staging");
@@ -103,7 +148,8 @@ fn quick_start_resource_is_served_only_by_the_agents_that_declare_it() {
     let _staging = quick_start(&site, &token, "host-2", "staging", None);
     eventually("the resource has no agent", TIMEOUT, || {
         let resource = show(&site, "staging");
-        (resource["total_agents"] == 0 && has_condition(&resource, "no_selected_agent")).then_some(())
+        (resource["total_agents"] == 0 && has_condition(&resource, "no_selected_agent"))
+            .then_some(())
     });
     assert!(caller::closes_without_data(address));
 }
@@ -113,26 +159,51 @@ fn recreated_container_takes_over_its_quick_start_resource() {
     let site = Site::builder().start();
     let token = site.create_token(&["--ephemeral"]);
     let _others = ["web", "mail"].map(|name| quick_start(&site, &token, name, name, None));
-    let mut first = quick_start(&site, &token, "container-1", "orders", Some(target::greeter("old").port()));
+    let mut first = quick_start(
+        &site,
+        &token,
+        "container-1",
+        "orders",
+        Some(target::greeter("old").port()),
+    );
     site.wait_for_members(3);
     let address = wait_until_served(&site, "orders");
     site.run_json(&["resources", "update", "orders", "--description", "ours"]);
     first.process.kill();
-    let second = quick_start(&site, &token, "container-2", "orders", Some(target::greeter("new").port()));
+    let second = quick_start(
+        &site,
+        &token,
+        "container-2",
+        "orders",
+        Some(target::greeter("new").port()),
+    );
     eventually("the new container serves the same port", TIMEOUT, || {
         caller::read_text(address).ok().filter(|text| text == "new")
     });
     assert_eq!(show(&site, "orders")["description"], "ours");
-    assert_eq!(BTreeSet::from_iter(serving_agents(&site, "orders")), BTreeSet::from([first.id, second.id]));
+    assert_eq!(
+        BTreeSet::from_iter(serving_agents(&site, "orders")),
+        BTreeSet::from([first.id, second.id])
+    );
 }
 
 /// Starts agents `a`, `b` and `c`, with the source addresses 127.0.0.11 to 127.0.0.13.
 fn site_with_three_sources() -> Site {
     let mut site = Site::builder().start();
     let file = site.path("c.yaml");
-    fs::write(&file, "labels: {zone: dmz, os: linux}\nsource_address: 127.0.0.13\n").unwrap();
-    site.add_agent("a", &["--source-address", "127.0.0.11", "--label", "zone=lan"]);
-    site.add_agent("b", &["--source-address", "127.0.0.12", "--label", "zone=dmz"]);
+    fs::write(
+        &file,
+        "labels: {zone: dmz, os: linux}\nsource_address: 127.0.0.13\n",
+    )
+    .unwrap();
+    site.add_agent(
+        "a",
+        &["--source-address", "127.0.0.11", "--label", "zone=lan"],
+    );
+    site.add_agent(
+        "b",
+        &["--source-address", "127.0.0.12", "--label", "zone=dmz"],
+    );
     site.add_agent("c", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(3);
     site
@@ -142,36 +213,72 @@ fn site_with_three_sources() -> Site {
 fn names_and_labels_select_agents() {
     let site = site_with_three_sources();
     eventually("the labels are listed", TIMEOUT, || {
-        site.run_text(&["agents", "list"]).stdout.contains("os=linux,zone=dmz").then_some(())
+        site.run_text(&["agents", "list"])
+            .stdout
+            .contains("os=linux,zone=dmz")
+            .then_some(())
     });
     let reporter = target::source_reporter().to_string();
-    let create = ["resources", "create", "pacs", "--group", GROUP, "--target", &reporter];
-    let created = site.run(&[&create[..], &["--policy", "round_robin"]].concat()).assert_success();
-    assert!(created.stderr.contains("refers to each agent's own host"), "{created:?}");
+    let create = [
+        "resources",
+        "create",
+        "pacs",
+        "--group",
+        GROUP,
+        "--target",
+        &reporter,
+    ];
+    let created = site
+        .run(&[&create[..], &["--policy", "round_robin"]].concat())
+        .assert_success();
+    assert!(
+        created.stderr.contains("refers to each agent's own host"),
+        "{created:?}"
+    );
     let address = wait_until_served(&site, "pacs");
-    let update =
-        |flags: &[&str]| site.run(&[&["resources", "update", "pacs"], flags].concat()).assert_success();
+    let update = |flags: &[&str]| {
+        site.run(&[&["resources", "update", "pacs"], flags].concat())
+            .assert_success()
+    };
 
     let by_name_and_id = format!("a,{}", site.agents[2].id);
     for (flags, sources) in [
-        (["--agents", by_name_and_id.as_str()], &["127.0.0.11", "127.0.0.13"][..]),
+        (
+            ["--agents", by_name_and_id.as_str()],
+            &["127.0.0.11", "127.0.0.13"][..],
+        ),
         (["--selector", "zone=dmz"], &["127.0.0.12", "127.0.0.13"]),
         (["--selector", "zone=dmz,os=linux"], &["127.0.0.13"]),
     ] {
         update(&flags);
         eventually("all selected agents serve", TIMEOUT, || {
             let seen = responses(address);
-            assert!(seen.iter().all(|source| sources.contains(&source.as_str())), "{flags:?}: {seen:?}");
+            assert!(
+                seen.iter().all(|source| sources.contains(&source.as_str())),
+                "{flags:?}: {seen:?}"
+            );
             (seen.len() == sources.len()).then_some(())
         });
         assert_eq!(show(&site, "pacs")["total_agents"], sources.len());
-        assert_eq!(site.run_json(&["resources", "test", "pacs"]).as_array().unwrap().len(), sources.len());
+        assert_eq!(
+            site.run_json(&["resources", "test", "pacs"])
+                .as_array()
+                .unwrap()
+                .len(),
+            sources.len()
+        );
     }
     let drill = site.run(&["drill", GROUP, "--agent", "c"]);
-    assert!(format!("{drill:?}").contains("no other agent can serve resource `pacs`"), "{drill:?}");
+    assert!(
+        format!("{drill:?}").contains("no other agent can serve resource `pacs`"),
+        "{drill:?}"
+    );
 
     let unmatched = update(&["--selector", "zone=moon"]);
-    assert!(unmatched.stderr.contains("no agent in the group matches"), "{unmatched:?}");
+    assert!(
+        unmatched.stderr.contains("no agent in the group matches"),
+        "{unmatched:?}"
+    );
     eventually("the condition is reported", TIMEOUT, || {
         has_condition(&show(&site, "pacs"), "no_selected_agent").then_some(())
     });
@@ -187,7 +294,11 @@ fn names_and_labels_select_agents() {
         show(&site, "down")["problems"].as_array()?.first().cloned()
     });
     for agent in [&site.agents[0], &site.agents[2]] {
-        assert!(!agent.process.log().contains("refused the connection"), "{} probed the target", agent.name);
+        assert!(
+            !agent.process.log().contains("refused the connection"),
+            "{} probed the target",
+            agent.name
+        );
     }
 }
 
@@ -196,12 +307,24 @@ fn active_standby_uses_one_source_address_and_fails_back() {
     let mut site = site_with_three_sources();
     let flags = ["--agents", "c,a", "--policy", "active_standby"];
     let address = site.create_resource_with("pacs", target::source_reporter(), &flags);
-    site.run_json(&["resources", "update", "pacs", "--description", "an edit moves nothing"]);
+    site.run_json(&[
+        "resources",
+        "update",
+        "pacs",
+        "--description",
+        "an edit moves nothing",
+    ]);
     assert_eq!(responses(address), ["127.0.0.13"]);
 
     let expect_source = |source: &str| {
-        eventually(source, TIMEOUT, || caller::read_text(address).ok().filter(|seen| seen == source));
-        assert_holds(source, Duration::from_secs(1), || responses(address) == [source]);
+        eventually(source, TIMEOUT, || {
+            caller::read_text(address)
+                .ok()
+                .filter(|seen| seen == source)
+        });
+        assert_holds(source, Duration::from_secs(1), || {
+            responses(address) == [source]
+        });
     };
     site.agents[2].process.kill();
     expect_source("127.0.0.11");

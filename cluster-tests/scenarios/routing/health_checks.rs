@@ -58,15 +58,26 @@ fn single_slot_device_stays_up_while_in_use() {
     let (mut session, _) = caller::open_echo(port).unwrap();
     // On a slow machine, an agent may fail a check before it hears of the session.
     let is_up = || resource(&site)["healthy_agents"] != 0;
-    assert_holds("the device is up while it is in use", Duration::from_secs(6), || {
-        caller::round_trip(&mut session, b"poll").unwrap();
-        is_up()
-    });
+    assert_holds(
+        "the device is up while it is in use",
+        Duration::from_secs(6),
+        || {
+            caller::round_trip(&mut session, b"poll").unwrap();
+            is_up()
+        },
+    );
     eventually("the session counts for all agents", TIMEOUT, || {
         (resource(&site)["healthy_agents"] == 3).then_some(())
     });
     let tested = site.run_json(&["resources", "test", "plc"]);
-    assert!(tested.as_array().unwrap().iter().all(|probe| probe["result"] == "ok"), "{tested}");
+    assert!(
+        tested
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|probe| probe["result"] == "ok"),
+        "{tested}"
+    );
     drop(session);
     freed.recv_timeout(TIMEOUT).unwrap();
     caller::open_echo(port).expect("the port is open when the last session ends");
@@ -79,16 +90,24 @@ fn web_server_that_streams_on_its_only_slot_stays_up() {
     let flags = ["--http", "on", "--health-check", "1s"];
     let port = site.create_resource_with("camera", listener.local_addr().unwrap(), &flags);
     let mut viewer = caller::connect(port).unwrap();
-    viewer.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    viewer
+        .write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        .unwrap();
     let mut stream = target::accept_first_with_data(&listener).unwrap();
-    stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9999999\r\n\r\nframe").unwrap();
+    stream
+        .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9999999\r\n\r\nframe")
+        .unwrap();
     // A refused check counts as a failure until the agent has seen data on the session.
     viewer.read_exact(&mut [0]).unwrap();
     drop(listener);
-    assert_holds("the server is up while it streams", Duration::from_secs(3), || {
-        stream.write_all(b"frame").unwrap();
-        resource(&site)["conditions"] == json!([])
-    });
+    assert_holds(
+        "the server is up while it streams",
+        Duration::from_secs(3),
+        || {
+            stream.write_all(b"frame").unwrap();
+            resource(&site)["conditions"] == json!([])
+        },
+    );
     drop(stream);
     eventually("the server is down", TIMEOUT, || {
         (resource(&site)["conditions"][0]["code"] == "target_down").then_some(())
@@ -103,16 +122,24 @@ fn target_health_works_without_quorum() {
     let port = site.create_resource_with("db", address, &["--health-check", "1s"]);
     site.agents[1].process.kill();
     site.agents[2].process.kill();
-    eventually("quorum is lost", TIMEOUT, || (site.status()["quorum"] == false).then_some(()));
+    eventually("quorum is lost", TIMEOUT, || {
+        (site.status()["quorum"] == false).then_some(())
+    });
 
     drop(listener);
-    eventually("the port refuses", TIMEOUT, || TcpStream::connect(port).is_err().then_some(()));
+    eventually("the port refuses", TIMEOUT, || {
+        TcpStream::connect(port).is_err().then_some(())
+    });
     eventually("status names the cause", TIMEOUT, || {
         (resource(&site)["conditions"][0]["code"] == "target_down").then_some(())
     });
     target::echo_at(address);
-    eventually("a caller is served", TIMEOUT, || caller::open_echo(port).ok());
-    eventually("status recovers", TIMEOUT, || (resource(&site)["healthy_agents"] == 1).then_some(()));
+    eventually("a caller is served", TIMEOUT, || {
+        caller::open_echo(port).ok()
+    });
+    eventually("status recovers", TIMEOUT, || {
+        (resource(&site)["healthy_agents"] == 1).then_some(())
+    });
     assert_eq!(site.status()["quorum"], false);
 }
 
@@ -120,22 +147,50 @@ fn target_health_works_without_quorum() {
 fn device_port_gets_a_warning_unless_checks_are_off() {
     let site = Site::with_agents(1);
     let warns = |args: &[&str]| {
-        let output = site.run(&[args, &["--group", GROUP]].concat()).assert_success();
+        let output = site
+            .run(&[args, &["--group", GROUP]].concat())
+            .assert_success();
         output.stderr.contains("can evict a client")
     };
-    assert!(warns(&["resources", "create", "plc", "--target", "127.0.37.3:502"]));
-    assert!(warns(&["resources", "update", "plc", "--target", "127.0.37.3:44818"]));
+    assert!(warns(&[
+        "resources",
+        "create",
+        "plc",
+        "--target",
+        "127.0.37.3:502"
+    ]));
+    assert!(warns(&[
+        "resources",
+        "update",
+        "plc",
+        "--target",
+        "127.0.37.3:44818"
+    ]));
     let file = site.path("config.json");
-    fs::write(&file, site.run_json(&["config", "get", "--group", GROUP])["config"].to_string()).unwrap();
+    fs::write(
+        &file,
+        site.run_json(&["config", "get", "--group", GROUP])["config"].to_string(),
+    )
+    .unwrap();
     assert!(warns(&["config", "set", "--file", file.to_str().unwrap()]));
-    assert!(!warns(&["resources", "update", "plc", "--health-check", "off"]));
+    assert!(!warns(&[
+        "resources",
+        "update",
+        "plc",
+        "--health-check",
+        "off"
+    ]));
 }
 
 /// Returns the result and the message of the first agent's check.
 fn test_resource(site: &Site, name: &str) -> String {
     let output = site.run(&["resources", "test", name]);
     let results: Value = serde_json::from_str(&output.stdout).unwrap();
-    format!("{}: {}", results[0]["result"].as_str().unwrap(), results[0]["message"].as_str().unwrap())
+    format!(
+        "{}: {}",
+        results[0]["result"].as_str().unwrap(),
+        results[0]["message"].as_str().unwrap()
+    )
 }
 
 #[test]
@@ -147,31 +202,66 @@ fn application_checks_judge_the_response_within_the_sites_policies() {
     let denied = target::echo();
     let token = site.path("token");
     fs::write(&token, "site-token").unwrap();
-    let secret = format!("source: 'file:{}', for: '{web}', min_tls: none, paths: [/api]", token.display());
+    let secret = format!(
+        "source: 'file:{}', for: '{web}', min_tls: none, paths: [/api]",
+        token.display()
+    );
     let config = site.path("agent.yaml");
-    fs::write(&config, format!("egress: {{deny: ['{denied}']}}\nsecrets: {{api: {{{secret}}}}}\n")).unwrap();
+    fs::write(
+        &config,
+        format!("egress: {{deny: ['{denied}']}}\nsecrets: {{api: {{{secret}}}}}\n"),
+    )
+    .unwrap();
     site.add_agent("agent-1", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);
 
     let http = ["--http", "on"];
     let bearer = ["--http", "bearer=secret:api"];
     let cases: [(_, &[&str], _, _); 10] = [
-        (web, &http, "path=/locked", "responded with status 401, expected 200-399"),
+        (
+            web,
+            &http,
+            "path=/locked",
+            "responded with status 401, expected 200-399",
+        ),
         (web, &http, "path=/large", "ok: "),
         (web, &[], "path=/locked,status=401", "ok: "),
         (web, &bearer, "path=/api", "ok: "),
         (web, &bearer, "path=/admin", "secret_not_allowed: "),
-        (private, &[], "path=/", "did not send a valid HTTP/1.1 response"),
-        (private, &[], "expect=public", "did not send the expected response"),
+        (
+            private,
+            &[],
+            "path=/",
+            "did not send a valid HTTP/1.1 response",
+        ),
+        (
+            private,
+            &[],
+            "expect=public",
+            "did not send the expected response",
+        ),
         (echo, &[], r"send=PING\r\n,expect=G\r", "ok: "),
-        (denied, &[], "send=a,expect=a", "denied by the agent's egress policy"),
-        (denied, &http, "path=/", "denied by the agent's egress policy"),
+        (
+            denied,
+            &[],
+            "send=a,expect=a",
+            "denied by the agent's egress policy",
+        ),
+        (
+            denied,
+            &http,
+            "path=/",
+            "denied by the agent's egress policy",
+        ),
     ];
     for (index, (target, flags, check, expected)) in cases.into_iter().enumerate() {
         let name = format!("r{index}");
         site.create_resource_with(&name, target, &[flags, &["--health-check", check]].concat());
         let result = test_resource(&site, &name);
-        assert!(result.contains(expected) && !result.contains("private"), "{check}: {result}");
+        assert!(
+            result.contains(expected) && !result.contains("private"),
+            "{check}: {result}"
+        );
     }
     eventually("the failing check is a condition", TIMEOUT, || {
         (resource(&site)["conditions"][0]["code"] == "health_check_failed").then_some(())
@@ -182,12 +272,20 @@ fn application_checks_judge_the_response_within_the_sites_policies() {
 #[ignore = "needs MariaDB"]
 fn writable_check_follows_mysql_read_only_mode() {
     let MysqlFixture { site, database, .. } = &MysqlFixture::new(&[mysql::PASSWORD]);
-    site.run_json(&["resources", "update", "shop", "--health-check", "1s,writable"]);
+    site.run_json(&[
+        "resources",
+        "update",
+        "shop",
+        "--health-check",
+        "1s,writable",
+    ]);
     assert_eq!(test_resource(site, "shop"), "ok: ");
     database.sql("SET GLOBAL read_only = ON");
     eventually("the server is read-only", TIMEOUT, || {
         (resource(site)["conditions"][0]["code"] == "target_not_writable").then_some(())
     });
     database.sql("SET GLOBAL read_only = OFF");
-    eventually("the server is writable", TIMEOUT, || (resource(site)["healthy_agents"] == 1).then_some(()));
+    eventually("the server is writable", TIMEOUT, || {
+        (resource(site)["healthy_agents"] == 1).then_some(())
+    });
 }

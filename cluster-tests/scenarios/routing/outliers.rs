@@ -33,7 +33,9 @@ fn is_from_outlier(socket: &TcpStream) -> io::Result<bool> {
 
 /// Starts an HTTP server that sends what `respond` returns, given whether the request came through the first agent.
 /// It resets the connection for `None`.
-fn http_server(respond: impl Fn(bool) -> Option<&'static [u8]> + Clone + Send + 'static) -> SocketAddr {
+fn http_server(
+    respond: impl Fn(bool) -> Option<&'static [u8]> + Clone + Send + 'static,
+) -> SocketAddr {
     target::serve(move |mut socket| {
         let mut lines = BufReader::new(socket.try_clone()?).lines();
         while let Some(line) = lines.next().transpose()? {
@@ -74,28 +76,59 @@ fn agent_whose_sessions_fail_is_ejected_named_and_readmitted() {
     let is_broken = Arc::new(AtomicBool::new(true));
     let cases = [
         ("tcp-reset", None, &[][..], "were reset before a response"),
-        ("tcp-503", Some(UNAVAILABLE), &["--policy", "round_robin"], "got an HTTP 5xx response"),
-        ("http-503", Some(UNAVAILABLE), &["--http", "on"], "got an HTTP 5xx response"),
-        ("standby", None, &["--policy", "active_standby"], "were reset before a response"),
+        (
+            "tcp-503",
+            Some(UNAVAILABLE),
+            &["--policy", "round_robin"],
+            "got an HTTP 5xx response",
+        ),
+        (
+            "http-503",
+            Some(UNAVAILABLE),
+            &["--http", "on"],
+            "got an HTTP 5xx response",
+        ),
+        (
+            "standby",
+            None,
+            &["--policy", "active_standby"],
+            "were reset before a response",
+        ),
     ];
     let mut addresses = Vec::new();
     for (name, failure, flags, evidence) in cases {
         let is_broken = is_broken.clone();
-        let server = http_server(
-            move |is_outlier| if is_outlier && is_broken.load(Relaxed) { failure } else { Some(OK) },
-        );
+        let server = http_server(move |is_outlier| {
+            if is_outlier && is_broken.load(Relaxed) {
+                failure
+            } else {
+                Some(OK)
+            }
+        });
         let address = site.create_resource_with(name, server, flags);
         let failures = count_failures(address, 150);
-        assert!((1..=30).contains(&failures), "{name}: {failures} of 150 failed");
+        assert!(
+            (1..=30).contains(&failures),
+            "{name}: {failures} of 150 failed"
+        );
         let agent = site.member(&site.agents[0].id);
         let message = agent["message"].as_str().unwrap();
         assert_eq!(agent["status"], "degraded", "{agent}");
         let (_, about_resource) = message.split_once(&format!("for `{name}`")).expect(message);
-        assert!(about_resource.split(';').next().unwrap().contains(evidence), "{message}");
-        assert_eq!(site.run_json(&["resources", "show", name, "--group", GROUP])["healthy_agents"], 2);
+        assert!(
+            about_resource.split(';').next().unwrap().contains(evidence),
+            "{message}"
+        );
+        assert_eq!(
+            site.run_json(&["resources", "show", name, "--group", GROUP])["healthy_agents"],
+            2
+        );
         addresses.push(address);
     }
-    assert!(count_ejections(&mut site, "reset") >= 2.0 && count_ejections(&mut site, "server_error") >= 2.0);
+    assert!(
+        count_ejections(&mut site, "reset") >= 2.0
+            && count_ejections(&mut site, "server_error") >= 2.0
+    );
 
     is_broken.store(false, Relaxed);
     eventually("the agent is readmitted", TIMEOUT, || {
@@ -115,7 +148,10 @@ fn shared_fault_ejects_nobody_and_repeats_no_request() {
             number if number < 50 || number < 100 && number % 3 > 0 => Some(OK),
             _ => Some(UNAVAILABLE),
         });
-        assert_eq!(count_failures(site.create_resource_with(name, server, flags), 150), 67);
+        assert_eq!(
+            count_failures(site.create_resource_with(name, server, flags), 150),
+            67
+        );
     }
     assert_eq!(requests.load(Relaxed), 300);
     assert_eq!(count_ejections(&mut site, ""), 0.0);
@@ -126,15 +162,26 @@ fn refusal_in_the_greeting_is_retried_unless_every_agent_gets_it() {
     let mut site = site_with_three_sources();
     let refuses_all = Arc::new(AtomicBool::new(false));
     let cases = [
-        ("ssh", "SSH-2.0-client\r\n", "SSH-2.0-server\r\n", "Not allowed at this time\r\n"),
-        ("smtp", "", "220 mail.corp\r\n", "421 too many connections\r\n"),
+        (
+            "ssh",
+            "SSH-2.0-client\r\n",
+            "SSH-2.0-server\r\n",
+            "Not allowed at this time\r\n",
+        ),
+        (
+            "smtp",
+            "",
+            "220 mail.corp\r\n",
+            "421 too many connections\r\n",
+        ),
     ];
     for (name, client_line, greeting, refusal) in cases {
         let has_penalty = Arc::new(AtomicBool::new(false));
         let penalizes = has_penalty.clone();
         let refuses = refuses_all.clone();
         let server = target::serve(move |mut socket| {
-            let is_refused = refuses.load(Relaxed) || penalizes.load(Relaxed) && is_from_outlier(&socket)?;
+            let is_refused =
+                refuses.load(Relaxed) || penalizes.load(Relaxed) && is_from_outlier(&socket)?;
             socket.write_all(if is_refused { refusal } else { greeting }.as_bytes())?;
             io::copy(&mut socket, &mut io::sink()).map(drop)
         });
@@ -153,6 +200,10 @@ fn refusal_in_the_greeting_is_retried_unless_every_agent_gets_it() {
         (0..10).for_each(|_| assert_eq!(first_line(), refusal));
         refuses_all.store(false, Relaxed);
     }
-    let statuses: Vec<_> = site.agents.iter().map(|agent| site.member_status(&agent.id)).collect();
+    let statuses: Vec<_> = site
+        .agents
+        .iter()
+        .map(|agent| site.member_status(&agent.id))
+        .collect();
     assert_eq!(statuses, ["degraded", "active", "active"]);
 }

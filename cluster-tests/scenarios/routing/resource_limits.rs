@@ -8,7 +8,8 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, assert_holds, caller, eventually, faults::relay::Direction, http, servers::http_app, target,
+    Site, assert_holds, caller, eventually, faults::relay::Direction, http, servers::http_app,
+    target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,7 +24,11 @@ fn max_sessions_holds_across_agents() {
     site.run_json(&["resources", "update", "plc", "--max-sessions", "1"]);
     assert!(caller::open_echo(address).is_err());
     assert_eq!(device.open_connections(), 1);
-    assert!(site.sessions("plc").iter().any(|session| session["outcome"] == "max_sessions"));
+    assert!(
+        site.sessions("plc")
+            .iter()
+            .any(|session| session["outcome"] == "max_sessions")
+    );
 
     // A client that reconnects at once gets the slot that it has just released.
     drop(holder);
@@ -32,15 +37,25 @@ fn max_sessions_holds_across_agents() {
         assert_eq!(device.open_connections(), 1);
     }
     site.run_json(&["resources", "update", "plc", "--max-sessions", "0"]);
-    let _both = [caller::open_echo(address).unwrap(), caller::open_echo(address).unwrap()];
+    let _both = [
+        caller::open_echo(address).unwrap(),
+        caller::open_echo(address).unwrap(),
+    ];
 
-    let address =
-        site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--max-sessions", "1"]);
+    let address = site.create_resource_with(
+        "web",
+        http_app::mirror(),
+        &["--http", "on", "--max-sessions", "1"],
+    );
     (0..5).for_each(|_| assert_eq!(http::get(address, "/").unwrap().0, 200));
     let mut holder = caller::connect(address).unwrap();
-    holder.write_all(b"GET /never HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    holder
+        .write_all(b"GET /never HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        .unwrap();
     let ((_, body), _) = eventually("the resource is full", TIMEOUT, || {
-        http::get(address, "/").ok().filter(|(status, _)| *status == 503)
+        http::get(address, "/")
+            .ok()
+            .filter(|(status, _)| *status == 503)
     });
     assert!(body.contains("max_sessions: 1"), "{body}");
 }
@@ -72,17 +87,26 @@ fn zero_resume_timeout_never_delivers_a_write_late() {
         if outlasts_tunnel {
             caller::wait_for_close(strict_session, TIMEOUT).unwrap();
         } else {
-            assert_holds("nothing passes the black hole", Duration::from_secs(5), || {
-                !has_late_write(&default_bytes)
-            });
+            assert_holds(
+                "nothing passes the black hole",
+                Duration::from_secs(5),
+                || !has_late_write(&default_bytes),
+            );
             eventually("the agent has noticed the stall", TIMEOUT, || {
-                (http::sum_samples(&http::metrics(metrics), "warren_agent_sessions", "") <= 1.0).then_some(())
+                (http::sum_samples(&http::metrics(metrics), "warren_agent_sessions", "") <= 1.0)
+                    .then_some(())
             });
         }
         relay.heal();
-        eventually("the default resource resumes", TIMEOUT, || has_late_write(&default_bytes).then_some(()));
+        eventually("the default resource resumes", TIMEOUT, || {
+            has_late_write(&default_bytes).then_some(())
+        });
         caller::wait_for_close(strict_session, TIMEOUT).unwrap();
-        assert_holds("no late write arrives", Duration::from_secs(1), || !has_late_write(&strict_bytes));
-        eventually("new sessions work", TIMEOUT, || caller::open_echo(strict).ok());
+        assert_holds("no late write arrives", Duration::from_secs(1), || {
+            !has_late_write(&strict_bytes)
+        });
+        eventually("new sessions work", TIMEOUT, || {
+            caller::open_echo(strict).ok()
+        });
     }
 }

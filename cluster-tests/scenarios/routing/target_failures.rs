@@ -10,7 +10,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Waits for a closed session of `resource`, and returns the newest one.
 fn last_closed_session(site: &Site, resource: &str) -> Value {
     let (session, _) = eventually("the session is in the records", TIMEOUT, || {
-        site.sessions(resource).into_iter().find(|session| session["outcome"] != "open")
+        site.sessions(resource)
+            .into_iter()
+            .find(|session| session["outcome"] != "open")
     });
     session
 }
@@ -30,31 +32,48 @@ fn each_target_failure_has_distinct_outcome() {
     let cases = [
         ("refusing", target::refusing().to_string(), "refused"),
         ("hole", target::black_hole().to_string(), "timeout"),
-        ("nowhere", "no-such-host.invalid:80".to_owned(), "dns_failed"),
+        (
+            "nowhere",
+            "no-such-host.invalid:80".to_owned(),
+            "dns_failed",
+        ),
         ("vetoed", "127.0.0.66:80".to_owned(), "denied"),
     ];
     let cases_count = cases.len();
     for (name, target, result) in cases {
         // Without this flag, the port would refuse connections once every member reports the target as down.
         let port = site.create_resource_with(name, target, &["--when-down", "accept"]);
-        assert!(caller::closes_without_data(port), "{name}: the connection is closed");
+        assert!(
+            caller::closes_without_data(port),
+            "{name}: the connection is closed"
+        );
         let session = last_closed_session(&site, name);
         assert_eq!(session["outcome"], result, "{name}: {session}");
         let tested = site.run(&["resources", "test", name]);
         let probe = &tested.try_json().unwrap()[0];
         assert_eq!(
-            (tested.code, probe["agent_name"].as_str(), probe["result"].as_str()),
+            (
+                tested.code,
+                probe["agent_name"].as_str(),
+                probe["result"].as_str()
+            ),
             (1, Some("agent-1"), Some(result))
         );
     }
     let top = site.run_json(&["top", "--once"]);
     assert_eq!(
-        (top["total_groups"].as_u64(), top["failed"].as_array().map(Vec::len)),
+        (
+            top["total_groups"].as_u64(),
+            top["failed"].as_array().map(Vec::len)
+        ),
         (Some(1), Some(cases_count))
     );
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
-    assert_eq!(site.run_json(&["resources", "test", "echo"])[0]["result"], "ok");
+    assert_eq!(
+        site.run_json(&["resources", "test", "echo"])[0]["result"],
+        "ok"
+    );
 }
 
 #[test]
@@ -69,25 +88,46 @@ fn agent_egress_policy_is_reloaded_on_sighup() {
 
     std::fs::write(&file, "egress:\n  deny: [127.0.0.0/8]\n").unwrap();
     site.agents[0].process.send_sighup();
-    eventually("the egress policy applies", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
+    eventually("the egress policy applies", TIMEOUT, || {
+        caller::open_echo(echo).is_err().then_some(())
+    });
     std::fs::write(&file, "egress:\n  deny: [nonsense/99]\n").unwrap();
     site.agents[0].process.send_sighup();
     eventually("the config error is logged", TIMEOUT, || {
-        site.agents[0].process.log().contains("egress.deny[0]").then_some(())
+        site.agents[0]
+            .process
+            .log()
+            .contains("egress.deny[0]")
+            .then_some(())
     });
-    assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
+    assert!(
+        caller::open_echo(echo).is_err(),
+        "a broken file changes nothing"
+    );
     eventually("the gateway shows the rejected file", TIMEOUT, || {
-        site.status()["members"][0].to_string().contains("config_file_rejected").then_some(())
+        site.status()["members"][0]
+            .to_string()
+            .contains("config_file_rejected")
+            .then_some(())
     });
     std::fs::write(&file, "egress:\n  allow: []\n").unwrap();
     site.agents[0].process.send_sighup();
     eventually("the empty allow list is rejected", TIMEOUT, || {
-        site.agents[0].process.log().contains("egress.allow: must not be empty").then_some(())
+        site.agents[0]
+            .process
+            .log()
+            .contains("egress.allow: must not be empty")
+            .then_some(())
     });
-    assert!(caller::open_echo(echo).is_err(), "an empty allow list does not lift the policy");
+    assert!(
+        caller::open_echo(echo).is_err(),
+        "an empty allow list does not lift the policy"
+    );
     std::fs::write(&file, "egress: {}\n").unwrap();
     site.agents[0].process.send_sighup();
-    eventually("the egress policy is lifted", TIMEOUT, || caller::open_echo(echo).ok());
+    eventually("the egress policy is lifted", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
 }
 
 #[test]
@@ -99,8 +139,21 @@ fn group_destination_rules_deny_sessions() {
     config["destinations"] = serde_json::json!({"deny": ["127.0.0.0/8"]});
     let file = site.path("config.json");
     std::fs::write(&file, config.to_string()).unwrap();
-    site.run(&["config", "set", "--group", GROUP, "--file", file.to_str().unwrap()]).assert_success();
-    eventually("the rule applies", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
-    site.run(&["config", "rollback", "--group", GROUP, "1"]).assert_success();
-    eventually("it is rolled back", TIMEOUT, || caller::open_echo(echo).ok());
+    site.run(&[
+        "config",
+        "set",
+        "--group",
+        GROUP,
+        "--file",
+        file.to_str().unwrap(),
+    ])
+    .assert_success();
+    eventually("the rule applies", TIMEOUT, || {
+        caller::open_echo(echo).is_err().then_some(())
+    });
+    site.run(&["config", "rollback", "--group", GROUP, "1"])
+        .assert_success();
+    eventually("it is rolled back", TIMEOUT, || {
+        caller::open_echo(echo).ok()
+    });
 }

@@ -32,22 +32,37 @@ fn http_secret_is_sent_only_with_listed_methods_and_paths() {
     site.wait_for_members(1);
     let app = http_app::mirror().to_string();
     let set_secret = |limits: &[&str]| {
-        site.set_secret("key", "hunter2", &[&["--for", &app, "--min-tls", "none"], limits].concat())
-            .assert_success();
+        site.set_secret(
+            "key",
+            "hunter2",
+            &[&["--for", &app, "--min-tls", "none"], limits].concat(),
+        )
+        .assert_success();
     };
     set_secret(&["--method", "GET", "--path", "/orders"]);
     let web = site.create_resource_with("web", &app, &["--http", "bearer=secret:key"]);
     let is_sent = |path: &str| {
         curl(
             &site,
-            &["--path-as-is", "--oauth2-bearer", &site.admin_token(), &format!("https://{web}{path}")],
+            &[
+                "--path-as-is",
+                "--oauth2-bearer",
+                &site.admin_token(),
+                &format!("https://{web}{path}"),
+            ],
         )
         .contains("hunter2")
     };
     assert!(is_sent("/orders/7"));
-    assert!(!["/admin", "/orders2", "/orders/../admin"].into_iter().any(is_sent));
+    assert!(
+        !["/admin", "/orders2", "/orders/../admin"]
+            .into_iter()
+            .any(is_sent)
+    );
     set_secret(&["--method", "PUT"]);
-    eventually("GET is refused", TIMEOUT, || (!is_sent("/orders/7")).then_some(()));
+    eventually("GET is refused", TIMEOUT, || {
+        (!is_sent("/orders/7")).then_some(())
+    });
     eventually("the site's log has the refusals", TIMEOUT, || {
         let refusals = site_audit_log::search(&site, &["--event", "secret_refused"]);
         ["path", "method"]
@@ -62,16 +77,38 @@ fn http_secret_is_sent_only_with_listed_methods_and_paths() {
 fn cloud_cannot_log_in_as_an_unlisted_user() {
     let fixture = PostgresFixture::new(&[PASSWORD]);
     let site = &fixture.site;
-    fixture.database.sql(&format!("CREATE ROLE dba LOGIN SUPERUSER PASSWORD '{PASSWORD}'"));
+    fixture.database.sql(&format!(
+        "CREATE ROLE dba LOGIN SUPERUSER PASSWORD '{PASSWORD}'"
+    ));
     let login = "user=dba,password=secret:shop,database=shop";
-    site.run_json(&["resources", "update", "shop", "--group", GROUP, "--postgres", login]);
+    site.run_json(&[
+        "resources",
+        "update",
+        "shop",
+        "--group",
+        GROUP,
+        "--postgres",
+        login,
+    ]);
     assert_eq!(fixture.query("SELECT current_user"), "dba");
 
     let file = site.path("agent-0.yaml");
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace("source:", "users: [app], source:")).unwrap();
+    fs::write(
+        &file,
+        fs::read_to_string(&file)
+            .unwrap()
+            .replace("source:", "users: [app], source:"),
+    )
+    .unwrap();
     site.agents[0].process.send_sighup();
     let (error, _) = eventually("the login is refused", TIMEOUT, || {
-        stdout_or_stderr(&fixture.psql(&fixture.token, "", "SELECT 1").output().unwrap()).err()
+        stdout_or_stderr(
+            &fixture
+                .psql(&fixture.token, "", "SELECT 1")
+                .output()
+                .unwrap(),
+        )
+        .err()
     });
     assert!(error.contains("user"), "{error}");
     site.run_json(&[
@@ -84,7 +121,13 @@ fn cloud_cannot_log_in_as_an_unlisted_user() {
         &login.replace("dba", "app"),
     ]);
     eventually("the listed user logs in", TIMEOUT, || {
-        stdout_or_stderr(&fixture.psql(&fixture.token, "", "SELECT 1").output().unwrap()).ok()
+        stdout_or_stderr(
+            &fixture
+                .psql(&fixture.token, "", "SELECT 1")
+                .output()
+                .unwrap(),
+        )
+        .ok()
     });
 }
 
@@ -101,15 +144,24 @@ fn replaced_value_cannot_bring_back_its_policy() {
         site_key.public().seal(&path, b"hunter2", &policy).unwrap()
     };
     let set = |sealed: &str| {
-        let request =
-            SetSecretRequest { group: GROUP.into(), name: "key".into(), sealed_value: sealed.into() };
-        site.admin_client().call::<_, ()>("Secrets/Set", request, TIMEOUT).map_err(|error| error.to_string())
+        let request = SetSecretRequest {
+            group: GROUP.into(),
+            name: "key".into(),
+            sealed_value: sealed.into(),
+        };
+        site.admin_client()
+            .call::<_, ()>("Secrets/Set", request, TIMEOUT)
+            .map_err(|error| error.to_string())
     };
     let wide = seal(r#"{"for":["*.corp:5432"],"use":["database"]}"#);
     set(&wide).unwrap();
     set(&wide).unwrap();
     set(&seal(r#"{"for":["db.corp:5432"],"use":["database"]}"#)).unwrap();
-    assert!(set(&wide).unwrap_err().contains("replaced or deleted before"));
+    assert!(
+        set(&wide)
+            .unwrap_err()
+            .contains("replaced or deleted before")
+    );
 }
 
 #[test]
@@ -119,7 +171,12 @@ fn mysql_session_cannot_change_its_user() {
     const AUTH_SWITCH: u8 = 0xfe;
     let fixture = MysqlFixture::new(&[PASSWORD]);
     fixture.database.sql("CREATE USER dba@'%'");
-    let job = ConnectJob::start(&fixture.site, &fixture.site.url(), &fixture.token, &["shop"]);
+    let job = ConnectJob::start(
+        &fixture.site,
+        &fixture.site.url(),
+        &fixture.token,
+        &["shop"],
+    );
     let socket = caller::connect(job.port(0)).unwrap();
     let read_packet = || {
         let mut header = [0; 4];
@@ -129,7 +186,9 @@ fn mysql_session_cannot_change_its_user() {
         payload
     };
     let exchange = |sequence, payload: &[u8]| {
-        (&socket).write_all(&mysql::encode(sequence, payload)).unwrap();
+        (&socket)
+            .write_all(&mysql::encode(sequence, payload))
+            .unwrap();
         read_packet()
     };
     read_packet();
@@ -139,14 +198,28 @@ fn mysql_session_cannot_change_its_user() {
     assert_eq!(exchange(3, b"")[0], OK);
 
     let error = String::from_utf8_lossy(&exchange(0, b"\x11dba\0\0\0")).into_owned();
-    assert!(error.contains("does not allow changing the user"), "{error}");
+    assert!(
+        error.contains("does not allow changing the user"),
+        "{error}"
+    );
     assert_eq!(exchange(0, b"\x03DO 1")[0], OK, "the session goes on");
 
     // The agent takes what follows sequence number 255 for part of an upload, and relies on the server to check that.
     (&socket)
-        .write_all(&[mysql::encode(255, b"\x03DO 1"), mysql::encode(0, b"\x11dba\0\0\0")].concat())
+        .write_all(
+            &[
+                mysql::encode(255, b"\x03DO 1"),
+                mysql::encode(0, b"\x11dba\0\0\0"),
+            ]
+            .concat(),
+        )
         .unwrap();
     let mut rest = Vec::new();
-    let end = (&socket).read_to_end(&mut rest).map_err(|error| error.kind());
-    assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{end:?}: {rest:?}");
+    let end = (&socket)
+        .read_to_end(&mut rest)
+        .map_err(|error| error.kind());
+    assert!(
+        matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)),
+        "{end:?}: {rest:?}"
+    );
 }

@@ -44,7 +44,10 @@ fn start_site(secrets: &[(&str, &str, &str)]) -> Site {
     let file = site.path("agent.yaml");
     let key = site.site_key();
     fs::write(&file, config).unwrap();
-    site.add_agent("agent", &["--config", file.to_str().unwrap(), "--site-key", &key]);
+    site.add_agent(
+        "agent",
+        &["--config", file.to_str().unwrap(), "--site-key", &key],
+    );
     site.wait_for_members(1);
     site
 }
@@ -57,26 +60,55 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
     let pooler = PgBouncer::start(&database, "app", "second");
     let site = start_site(&[("pooled", "file:", "")]);
     let login = "user=app,password=secret:pooled,database=postgres";
-    let port = site.create_resource_with("shop", pooler.address(), &["--postgres", login]).port();
+    let port = site
+        .create_resource_with("shop", pooler.address(), &["--postgres", login])
+        .port();
     let token = create_caller_token(&site, "etl", "site/shop");
     let query = |name: &str| {
         let mut psql = Command::new(database.tool_path("psql"));
-        psql.env("PGPASSWORD", &token).args(["-X", "-At", "-c", "SELECT 1"]);
-        psql.arg(format!("host=127.0.0.1 port={port} user=etl sslmode=require dbname='{name}'"));
+        psql.env("PGPASSWORD", &token)
+            .args(["-X", "-At", "-c", "SELECT 1"]);
+        psql.arg(format!(
+            "host=127.0.0.1 port={port} user=etl sslmode=require dbname='{name}'"
+        ));
         stdout_or_stderr(&psql.output().unwrap())
     };
     let errors: Vec<_> = (0..10).map(|_| query("postgres").unwrap_err()).collect();
     let probe = site.run(&["resources", "test", "shop"]).try_json().unwrap();
-    let failed_logins = || pooler.log().matches("pooler error: SASL authentication failed").count();
-    assert_eq!((probe[0]["result"].as_str(), failed_logins()), (Some("login_failed"), 1), "{errors:?}");
-    assert!(errors.iter().all(|error| error.contains("rejected the login for user `app`")), "{errors:?}");
+    let failed_logins = || {
+        pooler
+            .log()
+            .matches("pooler error: SASL authentication failed")
+            .count()
+    };
+    assert_eq!(
+        (probe[0]["result"].as_str(), failed_logins()),
+        (Some("login_failed"), 1),
+        "{errors:?}"
+    );
+    assert!(
+        errors
+            .iter()
+            .all(|error| error.contains("rejected the login for user `app`")),
+        "{errors:?}"
+    );
 
     fs::write(site.path("pooled"), "second").unwrap();
     assert_eq!(query("postgres").unwrap(), "1");
     // A caller cannot make the agent believe that the password is wrong.
-    assert!(query("SASL authentication failed").unwrap_err().contains("no such database"));
+    assert!(
+        query("SASL authentication failed")
+            .unwrap_err()
+            .contains("no such database")
+    );
     fs::write(site.path("pooled"), "third").unwrap();
-    (0..2).for_each(|_| assert_eq!(query("postgres").unwrap(), "1", "the previous password still works"));
+    (0..2).for_each(|_| {
+        assert_eq!(
+            query("postgres").unwrap(),
+            "1",
+            "the previous password still works"
+        )
+    });
     assert_eq!(failed_logins(), 2);
 }
 
@@ -85,32 +117,57 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
 fn database_with_its_own_authentication_does_not_lock_out_other_callers() {
     let database = Postgres::start(&["listen_addresses=127.0.0.1"]);
     database.sql("CREATE ROLE app LOGIN PASSWORD 'first'");
-    let directory = format!("ldapserver=127.0.0.1 ldapport={} ldapprefix=cn=", target::refusing().port());
-    database.enable_tls(&format!("host hr all all ldap {directory}\nhost all all all scram-sha-256"));
+    let directory = format!(
+        "ldapserver=127.0.0.1 ldapport={} ldapprefix=cn=",
+        target::refusing().port()
+    );
+    database.enable_tls(&format!(
+        "host hr all all ldap {directory}\nhost all all all scram-sha-256"
+    ));
     let site = start_site(&[("pw", "file:", "")]);
     let login = "user=app,password=secret:pw,database=postgres";
     let target = format!("127.0.0.1:{}", database.port());
-    let port = site.create_resource_with("shop", target, &["--postgres", login]).port();
+    let port = site
+        .create_resource_with("shop", target, &["--postgres", login])
+        .port();
     let token = create_caller_token(&site, "etl", "site/shop");
     let query = |name: &str| {
         let mut psql = Command::new(database.tool_path("psql"));
-        psql.env("PGPASSWORD", &token).args(["-X", "-At", "-c", "SELECT 1"]);
-        psql.arg(format!("host=127.0.0.1 port={port} user=etl sslmode=require dbname={name}"));
+        psql.env("PGPASSWORD", &token)
+            .args(["-X", "-At", "-c", "SELECT 1"]);
+        psql.arg(format!(
+            "host=127.0.0.1 port={port} user=etl sslmode=require dbname={name}"
+        ));
         stdout_or_stderr(&psql.output().unwrap())
     };
     for _ in 0..2 {
         let error = query("hr").unwrap_err();
-        assert!(error.contains("rejected the login for user `app`"), "{error}");
-        assert_eq!([query("postgres").unwrap(), query("template1").unwrap()], ["1", "1"]);
+        assert!(
+            error.contains("rejected the login for user `app`"),
+            "{error}"
+        );
+        assert_eq!(
+            [query("postgres").unwrap(), query("template1").unwrap()],
+            ["1", "1"]
+        );
     }
-    assert_eq!(database.log().matches("LDAP authentication failed").count(), 1, "{}", database.log());
+    assert_eq!(
+        database.log().matches("LDAP authentication failed").count(),
+        1,
+        "{}",
+        database.log()
+    );
 }
 
 #[test]
 fn login_health_check_starts_with_a_proxy_header() {
     let site = start_site(&[("pw", "file:", "")]);
     let received = Arc::new(Mutex::new(Vec::new()));
-    let options = ["--postgres", "user=app,password=secret:pw", "--proxy-protocol"];
+    let options = [
+        "--postgres",
+        "user=app,password=secret:pw",
+        "--proxy-protocol",
+    ];
     site.create_resource_with("shop", target::recorder(received.clone()), &options);
     let (header, _) = eventually("the target is checked", TIMEOUT, || {
         received.lock().unwrap().first_chunk::<16>().copied()
@@ -129,7 +186,10 @@ fn sql_server_password_rotates_in_either_order_from_every_source() {
                 return fs::write(site.path(source), value).unwrap();
             }
             let set = || {
-                (site.set_secret(source, value, &["--for", SERVERS, "--min-tls", "none"]).code == 0)
+                (site
+                    .set_secret(source, value, &["--for", SERVERS, "--min-tls", "none"])
+                    .code
+                    == 0)
                     .then_some(())
             };
             eventually("the secret is stored", TIMEOUT, set);
@@ -150,7 +210,11 @@ fn sql_server_password_rotates_in_either_order_from_every_source() {
             thread::scope(|scope| {
                 for _ in 0..CONCURRENT_CALLERS {
                     scope.spawn(|| {
-                        assert_eq!(client.query("SELECT 'x'"), Ok(vec!["x".to_owned()]), "{source}: {step}")
+                        assert_eq!(
+                            client.query("SELECT 'x'"),
+                            Ok(vec!["x".to_owned()]),
+                            "{source}: {step}"
+                        )
                     });
                 }
             });
@@ -168,17 +232,32 @@ fn sql_server_password_rotates_in_either_order_from_every_source() {
         server.set_password("third");
         for _ in 0..3 {
             let error = client.query("SELECT 'x'").unwrap_err();
-            assert!(error.contains("rejected the login for user `app`"), "{source}: {error}");
+            assert!(
+                error.contains("rejected the login for user `app`"),
+                "{source}: {error}"
+            );
         }
         set_secret("third");
-        eventually("the secret has followed", TIMEOUT, || client.query("SELECT 'x'").ok());
+        eventually("the secret has followed", TIMEOUT, || {
+            client.query("SELECT 'x'").ok()
+        });
         let results: Vec<_> = server.logins().iter().map(|login| login.accepted).collect();
-        assert!(results.windows(2).all(|pair| pair != [false, false]), "{source}: no lockout: {results:?}");
+        assert!(
+            results.windows(2).all(|pair| pair != [false, false]),
+            "{source}: no lockout: {results:?}"
+        );
     }
     let process = &mut site.agents[0].process;
-    assert!(process.log().contains("new secret rejected, using its previous value"));
+    assert!(
+        process
+            .log()
+            .contains("new secret rejected, using its previous value")
+    );
     let metrics = warren_testkit::http::metrics(process.address("metrics"));
-    assert!(metrics.contains("warren_agent_previous_secret_uses_total{secret=\"file\"}"), "{metrics}");
+    assert!(
+        metrics.contains("warren_agent_previous_secret_uses_total{secret=\"file\"}"),
+        "{metrics}"
+    );
 }
 
 /// An application that echoes request bodies, and an OAuth token endpoint at `/token`.
@@ -211,12 +290,20 @@ impl GuardedApplication {
     fn serve(&self, mut socket: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(socket);
         loop {
-            let head: Vec<_> =
-                reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-            let Some(request_line) = head.first() else { return Ok(()) };
+            let head: Vec<_> = reader
+                .by_ref()
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|line| !line.is_empty())
+                .collect();
+            let Some(request_line) = head.first() else {
+                return Ok(());
+            };
             let header = |wanted: &str| {
                 let mut fields = head.iter().filter_map(|line| line.split_once(": "));
-                fields.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value)
+                fields
+                    .find(|(name, _)| name.eq_ignore_ascii_case(wanted))
+                    .map(|(_, value)| value)
             };
             let mut body = String::new();
             let length = header("content-length").map_or(0, |length| length.parse().unwrap());
@@ -224,7 +311,13 @@ impl GuardedApplication {
             let credential = header("authorization").unwrap_or_default();
             let challenge = [&b"NTLMSSP\0\x02\0\0\0"[..], &[0; 44]].concat();
             let (status, body) = if request_line.starts_with("HEAD") {
-                (format!("401 No\r\nWWW-Authenticate: NTLM {}", BASE64_STANDARD.encode(challenge)), "")
+                (
+                    format!(
+                        "401 No\r\nWWW-Authenticate: NTLM {}",
+                        BASE64_STANDARD.encode(challenge)
+                    ),
+                    "",
+                )
             } else if !self.accepts(credential, &challenge) {
                 self.rejections.fetch_add(1, SeqCst);
                 (
@@ -232,12 +325,19 @@ impl GuardedApplication {
                     r#"{"error":"invalid_client"}"#,
                 )
             } else if request_line.contains("/token") {
-                ("200 OK".to_owned(), r#"{"access_token":"granted","expires_in":0}"#)
+                (
+                    "200 OK".to_owned(),
+                    r#"{"access_token":"granted","expires_in":0}"#,
+                )
             } else {
                 ("200 OK".to_owned(), &*body)
             };
             socket.write_all(
-                format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+                format!(
+                    "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}",
+                    body.len()
+                )
+                .as_bytes(),
             )?;
         }
     }
@@ -250,7 +350,8 @@ impl GuardedApplication {
             Some(("NTLM", message)) => {
                 // The time and the client's nonce follow the proof in the NTLMv2 response (MS-NLMP 2.2.2.7).
                 let message = BASE64_STANDARD.decode(message).unwrap();
-                let response = &message[usize::from(u16::from_le_bytes([message[24], message[25]]))..];
+                let response =
+                    &message[usize::from(u16::from_le_bytes([message[24], message[25]]))..];
                 let time = response[24..32].try_into().unwrap();
                 let nonce = response[32..40].try_into().unwrap();
                 let login = NtlmLogin {
@@ -259,7 +360,8 @@ impl GuardedApplication {
                     host: "127.0.0.1",
                     channel_binding: None,
                 };
-                ntlm::authenticate_message(login, challenge, nonce, u64::from_le_bytes(time)).unwrap()
+                ntlm::authenticate_message(login, challenge, nonce, u64::from_le_bytes(time))
+                    .unwrap()
                     == message
             }
             _ => false,
@@ -279,21 +381,31 @@ fn http_credentials_rotate_in_either_order() {
         ("exec", "exec:cat ", ""),
         ("oauth", "file:", &token_url),
     ]);
-    let authorization = format!("Authorization: Bearer {}", create_caller_token(&site, "etl", "site/*"));
+    let authorization = format!(
+        "Authorization: Bearer {}",
+        create_caller_token(&site, "etl", "site/*")
+    );
     let mut problems = Vec::new();
     for (name, settings) in [
         ("basic", "user=app,password=secret:basic"),
         ("ntlm", "user=app,password=secret:ntlm,ntlm=on"),
         ("bearer", "bearer=secret:bearer"),
         ("exec", "bearer=secret:exec"),
-        ("oauth", &*format!("token_url=http://{target}/token,client_id=app,client_secret=secret:oauth")),
+        (
+            "oauth",
+            &*format!("token_url=http://{target}/token,client_id=app,client_secret=secret:oauth"),
+        ),
     ] {
         application.set_password("first");
-        let url =
-            format!("https://{}/orders", site.create_resource_with(name, target, &["--http", settings]));
+        let url = format!(
+            "https://{}/orders",
+            site.create_resource_with(name, target, &["--http", settings])
+        );
         let post = || curl(&site, &["-H", &authorization, "-d", "an order", &url]);
         let mut expect_success = |step: &str| {
-            let failures = (0..2).map(|_| post()).filter(|response| !response.ends_with("\r\n\r\nan order"));
+            let failures = (0..2)
+                .map(|_| post())
+                .filter(|response| !response.ends_with("\r\n\r\nan order"));
             problems.extend(failures.map(|response| format!("{name}: {step}: {response}")));
         };
         expect_success("at first");
@@ -313,7 +425,9 @@ fn http_credentials_rotate_in_either_order() {
         fs::write(site.path(name), "third").unwrap();
         expect_success("the secret has followed");
         if name != "bearer" && rejections > 2 {
-            problems.push(format!("{name}: {rejections} failed logins could lock the account"));
+            problems.push(format!(
+                "{name}: {rejections} failed logins could lock the account"
+            ));
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));

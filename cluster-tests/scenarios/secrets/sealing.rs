@@ -10,7 +10,9 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_api::v1;
-use warren_core::group::signed_config::{RevisionInput, Setting, SignedConfig, StoredSecret, testing};
+use warren_core::group::signed_config::{
+    RevisionInput, Setting, SignedConfig, StoredSecret, testing,
+};
 use warren_identity::SiteKey;
 use warren_testkit::{
     GROUP, Site, eventually,
@@ -49,7 +51,12 @@ fn only_values_sealed_for_a_confirmed_site_key_are_stored() {
 
 fn site_key_is_loaded_on_reload(site: &Site, config: &str) {
     let refused = site.set_secret("db", "first", &POLICY);
-    assert!(refused.stderr.contains("no connected agent has loaded a site key"), "{refused:?}");
+    assert!(
+        refused
+            .stderr
+            .contains("no connected agent has loaded a site key"),
+        "{refused:?}"
+    );
     fs::write(config, format!("site_key: {}", site.site_key())).unwrap();
     site.agents[0].process.send_sighup();
     let (stored, _) = eventually("the agent has loaded the key", TIMEOUT, || {
@@ -64,10 +71,25 @@ fn site_key_is_loaded_on_reload(site: &Site, config: &str) {
 fn key_is_required_without_a_terminal(site: &Site) {
     let file = site.path("value").display().to_string();
     fs::write(&file, "second").unwrap();
-    let set = ["secrets", "set", "new", "--group", GROUP, "--from-file", &file];
+    let set = [
+        "secrets",
+        "set",
+        "new",
+        "--group",
+        GROUP,
+        "--from-file",
+        &file,
+    ];
     let refused = site.run(&[&set[..], &POLICY].concat());
-    assert!(refused.code == 2 && refused.stderr.contains("--site-key is required"), "{refused:?}");
-    assert_eq!(site.set_secret("new", "second", &[]).code, 2, "--for is required");
+    assert!(
+        refused.code == 2 && refused.stderr.contains("--site-key is required"),
+        "{refused:?}"
+    );
+    assert_eq!(
+        site.set_secret("new", "second", &[]).code,
+        2,
+        "--for is required"
+    );
     assert_eq!(list_secrets(site).len(), 1);
 }
 
@@ -91,17 +113,36 @@ fn replaced_key_is_an_error_until_it_is_passed(site: &Site) {
     site.agents[0].process.send_sighup();
     let new_key = current_key(site).public().to_string();
     let (listed, _) = eventually("the agent reports the new key", TIMEOUT, || {
-        Some(list_by_grpc(site))
-            .filter(|listed| listed.site_keys.iter().any(|agent| agent.public_key == new_key))
+        Some(list_by_grpc(site)).filter(|listed| {
+            listed
+                .site_keys
+                .iter()
+                .any(|agent| agent.public_key == new_key)
+        })
     });
     for spelling in [GROUP, listed.group_id.as_str()] {
         let (code, screen) = set_in_terminal(site, "db", spelling, "yes\n");
         assert!(code == 3 && screen.contains("has changed"), "{screen}");
     }
     let file = site.path("value").display().to_string();
-    let set = ["secrets", "set", "db", "--group", GROUP, "--from-file", &file, "--site-key", &old_key];
+    let set = [
+        "secrets",
+        "set",
+        "db",
+        "--group",
+        GROUP,
+        "--from-file",
+        &file,
+        "--site-key",
+        &old_key,
+    ];
     let refused = site.run(&[&set[..], &POLICY].concat());
-    assert!(refused.stderr.contains("a site key that no connected agent has loaded"), "{refused:?}");
+    assert!(
+        refused
+            .stderr
+            .contains("a site key that no connected agent has loaded"),
+        "{refused:?}"
+    );
     assert_eq!(list_by_grpc(site).secrets, listed.secrets);
 
     site.set_secret("db", "third", &POLICY).assert_success();
@@ -123,10 +164,17 @@ fn plaintext_is_rejected_everywhere(site: &mut Site) {
         assert!(response.ends_with("\n400"), "{response}");
         responses += &response;
 
-        let request =
-            v1::SetSecretRequest { group: GROUP.to_owned(), name: "db".to_owned(), sealed_value: value };
-        let response = site.admin_client().call::<_, v1::Secret>("Secrets/Set", request, TIMEOUT);
-        let Err(RpcError::Status { reason, message }) = response else { panic!("{response:?}") };
+        let request = v1::SetSecretRequest {
+            group: GROUP.to_owned(),
+            name: "db".to_owned(),
+            sealed_value: value,
+        };
+        let response = site
+            .admin_client()
+            .call::<_, v1::Secret>("Secrets/Set", request, TIMEOUT);
+        let Err(RpcError::Status { reason, message }) = response else {
+            panic!("{response:?}")
+        };
         assert_eq!(reason, "invalid");
         responses += &message;
     }
@@ -134,13 +182,26 @@ fn plaintext_is_rejected_everywhere(site: &mut Site) {
     assert!(response.contains("secret_not_sealed"), "{response}");
     assert_eq!(list_by_grpc(site).secrets, before.secrets);
 
-    let logs: String = site.agents.iter().map(|agent| agent.process.log()).collect();
-    for text in
-        [responses, response, logs, site.gateway.log(), site.run(&["audit", "list"]).assert_success().stdout]
-    {
+    let logs: String = site
+        .agents
+        .iter()
+        .map(|agent| agent.process.log())
+        .collect();
+    for text in [
+        responses,
+        response,
+        logs,
+        site.gateway.log(),
+        site.run(&["audit", "list"]).assert_success().stdout,
+    ] {
         assert!(!text.contains(PLAINTEXT), "{text}");
     }
-    for directory in site.agents.iter().map(|agent| agent.data_dir()).chain([site.path("gateway/data")]) {
+    for directory in site
+        .agents
+        .iter()
+        .map(|agent| agent.data_dir())
+        .chain([site.path("gateway/data")])
+    {
         assert_no_plaintext_in(&directory);
     }
 }
@@ -163,20 +224,43 @@ fn set_in_terminal(site: &Site, name: &str, group: &str, input: &str) -> (i32, S
         };
     }
     script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut child = script
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     // A command that asks nothing may have exited already.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        output.status.code().unwrap(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 /// Returns the response body, followed by a line with the status code.
 fn put_by_rest(site: &Site, sealed_value: &str) -> String {
     let authorization = format!("authorization: Bearer {}", site.admin_token());
     let output = Command::new("curl")
-        .args(["--silent", "--cacert", &site.ca_path(), "--header", &authorization, "--request", "PUT"])
-        .args(["--header", "content-type: application/json", "--write-out", "\n%{http_code}"])
-        .args(["--data", &json!({ "sealed_value": sealed_value }).to_string()])
+        .args([
+            "--silent",
+            "--cacert",
+            &site.ca_path(),
+            "--header",
+            &authorization,
+            "--request",
+            "PUT",
+        ])
+        .args([
+            "--header",
+            "content-type: application/json",
+            "--write-out",
+            "\n%{http_code}",
+        ])
+        .args([
+            "--data",
+            &json!({ "sealed_value": sealed_value }).to_string(),
+        ])
         .arg(format!("{}/v1/groups/{GROUP}/secrets/db", site.url()))
         .output()
         .unwrap();
@@ -185,13 +269,24 @@ fn put_by_rest(site: &Site, sealed_value: &str) -> String {
 
 /// Sends the leader a plaintext value with a valid gateway signature, as a modified gateway could.
 fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
-    let secret = StoredSecret { text: PLAINTEXT.to_owned(), author: "mallory".to_owned(), at_ms: 1 };
+    let secret = StoredSecret {
+        text: PLAINTEXT.to_owned(),
+        author: "mallory".to_owned(),
+        at_ms: 1,
+    };
     let key = gateway_key(site);
-    let input = RevisionInput { group: group_id.parse().unwrap(), key: &key, ..testing::input_at(1) };
-    let config = SignedConfig::default()
-        .edit(vec![Setting::Secret("db".parse().unwrap(), Some(secret.into()))], input);
+    let input = RevisionInput {
+        group: group_id.parse().unwrap(),
+        key: &key,
+        ..testing::input_at(1)
+    };
+    let config = SignedConfig::default().edit(
+        vec![Setting::Secret("db".parse().unwrap(), Some(secret.into()))],
+        input,
+    );
     let command = json!({ "install": { "update": config } });
-    let ask = json!({ "propose": { "request": "1".repeat(32), "at_ms": 0, "command": command } }).to_string();
+    let ask = json!({ "propose": { "request": "1".repeat(32), "at_ms": 0, "command": command } })
+        .to_string();
     let (answer, _) = eventually("the leader answers", TIMEOUT, || {
         let leader = site.leader_index();
         let address = site.agents[leader].process.address("peer");
@@ -208,7 +303,11 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
             proposal: ask.clone().into(),
         };
         let rpc = RpcClient::to_peer(address, &to.id, &AgentCredentials::load(&from.data_dir()));
-        match rpc.call::<_, peer::ProposeResponse>("Peer/Propose", proposal, TIMEOUT).ok()?.outcome? {
+        match rpc
+            .call::<_, peer::ProposeResponse>("Peer/Propose", proposal, TIMEOUT)
+            .ok()?
+            .outcome?
+        {
             peer::ProposeOutcome::Decided(json) => Some(json),
             peer::ProposeOutcome::Failed(_) => None,
         }
@@ -222,7 +321,11 @@ fn assert_no_plaintext_in(directory: &Path) {
         if path.is_dir() {
             assert_no_plaintext_in(&path);
         } else if let Ok(bytes) = fs::read(&path) {
-            assert!(!String::from_utf8_lossy(&bytes).contains(PLAINTEXT), "{}", path.display());
+            assert!(
+                !String::from_utf8_lossy(&bytes).contains(PLAINTEXT),
+                "{}",
+                path.display()
+            );
         }
     }
 }
@@ -232,11 +335,20 @@ fn current_key(site: &Site) -> SiteKey {
 }
 
 fn list_secrets(site: &Site) -> Vec<Value> {
-    site.run_json(&["secrets", "list", "--group", GROUP]).as_array().unwrap().clone()
+    site.run_json(&["secrets", "list", "--group", GROUP])
+        .as_array()
+        .unwrap()
+        .clone()
 }
 
 fn list_by_grpc(site: &Site) -> v1::ListSecretsResponse {
     site.admin_client()
-        .call("Secrets/List", v1::ListSecretsRequest { group: GROUP.to_owned() }, TIMEOUT)
+        .call(
+            "Secrets/List",
+            v1::ListSecretsRequest {
+                group: GROUP.to_owned(),
+            },
+            TIMEOUT,
+        )
         .unwrap()
 }

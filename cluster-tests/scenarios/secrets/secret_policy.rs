@@ -34,7 +34,11 @@ fn secrets_are_used_only_as_their_policies_allow() {
     let config = site.path("agent.yaml");
     fs::write(&value, CANARY).unwrap();
     // A key that lost its line breaks, as in an environment variable.
-    fs::write(&key, format!("-----BEGIN PRIVATE KEY----- {CANARY} -----END PRIVATE KEY----- x")).unwrap();
+    fs::write(
+        &key,
+        format!("-----BEGIN PRIVATE KEY----- {CANARY} -----END PRIVATE KEY----- x"),
+    )
+    .unwrap();
     let value = value.display();
     let key = key.display();
     let write_config = |erp_server: &str| {
@@ -54,30 +58,89 @@ fn secrets_are_used_only_as_their_policies_allow() {
     site.wait_for_members(1);
 
     let cases = [
-        (app, "--http", "bearer=secret:db", "does not list this server"),
-        (app, "--http", "header=X-Request-Id,value=secret:erp", "does not allow this use"),
-        (app, "--http", "host=other.example,bearer=secret:erp", "does not list this virtual host"),
-        (app, "--http", "host=localhost.,bearer=secret:erp", "does not list this virtual host"),
-        (app, "--http", "host=127.0.0.1:1,bearer=secret:erp", "does not list this virtual host"),
+        (
+            app,
+            "--http",
+            "bearer=secret:db",
+            "does not list this server",
+        ),
+        (
+            app,
+            "--http",
+            "header=X-Request-Id,value=secret:erp",
+            "does not allow this use",
+        ),
+        (
+            app,
+            "--http",
+            "host=other.example,bearer=secret:erp",
+            "does not list this virtual host",
+        ),
+        (
+            app,
+            "--http",
+            "host=localhost.,bearer=secret:erp",
+            "does not list this virtual host",
+        ),
+        (
+            app,
+            "--http",
+            "host=127.0.0.1:1,bearer=secret:erp",
+            "does not list this virtual host",
+        ),
         (app, "--http", "bearer=secret:strict", "requires TLS"),
         (app, "--http", "tls=ca:key", "contains a private key"),
-        (md5, "--postgres", "user=u,password=secret:erp,tls=off", "does not list this server"),
-        (md5, "--mysql", "user=u,password=secret:erp,tls=off", "does not list this server"),
-        (md5, "--postgres", "user=u,password=secret:db,tls=off", "weak authentication method"),
-        (scram, "--postgres", "user=u,password=secret:db,tls=off", "weak authentication method"),
-        (cleartext, "--postgres", "user=u,password=secret:db", "requires TLS"),
+        (
+            md5,
+            "--postgres",
+            "user=u,password=secret:erp,tls=off",
+            "does not list this server",
+        ),
+        (
+            md5,
+            "--mysql",
+            "user=u,password=secret:erp,tls=off",
+            "does not list this server",
+        ),
+        (
+            md5,
+            "--postgres",
+            "user=u,password=secret:db,tls=off",
+            "weak authentication method",
+        ),
+        (
+            scram,
+            "--postgres",
+            "user=u,password=secret:db,tls=off",
+            "weak authentication method",
+        ),
+        (
+            cleartext,
+            "--postgres",
+            "user=u,password=secret:db",
+            "requires TLS",
+        ),
     ];
     for (number, (target, kind, settings, rule)) in cases.into_iter().enumerate() {
         let name = format!("case-{number}");
         site.create_resource_with(&name, target, &[kind, settings]);
         let tested = site.run(&["resources", "test", &name]).stdout;
-        assert!(tested.contains("secret_not_allowed") && tested.contains(rule), "{settings}: {tested}");
+        assert!(
+            tested.contains("secret_not_allowed") && tested.contains(rule),
+            "{settings}: {tested}"
+        );
     }
     for received in [&cleartext_received, &md5_received, &scram_received] {
         assert_eq!(received.try_iter().collect::<Vec<_>>(), [""; 0]);
     }
     let metrics = http::metrics(site.agents[0].process.address("metrics"));
-    assert!(http::sum_samples(&metrics, "warren_agent_secret_refusals_total", "rule=\"weak_auth\"") >= 2.0);
+    assert!(
+        http::sum_samples(
+            &metrics,
+            "warren_agent_secret_refusals_total",
+            "rule=\"weak_auth\""
+        ) >= 2.0
+    );
     eventually("the resource's status names the rule", TIMEOUT, || {
         site.run_json(&["resources", "show", "case-1"])["problems"]
             .to_string()
@@ -85,30 +148,67 @@ fn secrets_are_used_only_as_their_policies_allow() {
             .then_some(())
     });
 
-    site.create_resource_with("legacy", md5, &["--postgres", "user=u,password=secret:legacy,tls=off"]);
-    assert!(md5_received.recv_timeout(TIMEOUT).unwrap().starts_with("md5"), "the site can allow MD5");
+    site.create_resource_with(
+        "legacy",
+        md5,
+        &["--postgres", "user=u,password=secret:legacy,tls=off"],
+    );
+    assert!(
+        md5_received
+            .recv_timeout(TIMEOUT)
+            .unwrap()
+            .starts_with("md5"),
+        "the site can allow MD5"
+    );
 
     let allowed = site.create_resource_with("erp", app, &["--http", "bearer=secret:erp"]);
-    let preserving =
-        site.create_resource_with("keep", app, &["--http", "preserve_host=on,bearer=secret:erp"]);
-    let token = format!("Authorization: Bearer {}", create_caller_token(&site, "etl", "site/*"));
+    let preserving = site.create_resource_with(
+        "keep",
+        app,
+        &["--http", "preserve_host=on,bearer=secret:erp"],
+    );
+    let token = format!(
+        "Authorization: Bearer {}",
+        create_caller_token(&site, "etl", "site/*")
+    );
     let url = format!("https://{allowed}/");
     let posted = curl(&site, &["-H", &token, "-d", "x", &url]);
-    assert!(posted.contains(CANARY) && posted.contains("\r\nConnection: close\r\n"), "{posted}");
-    let by_name = curl(&site, &["-H", &token, &format!("https://localhost:{}/", preserving.port())]);
-    assert!(by_name.contains("secret_not_allowed") && !by_name.contains(CANARY), "{by_name}");
+    assert!(
+        posted.contains(CANARY) && posted.contains("\r\nConnection: close\r\n"),
+        "{posted}"
+    );
+    let by_name = curl(
+        &site,
+        &[
+            "-H",
+            &token,
+            &format!("https://localhost:{}/", preserving.port()),
+        ],
+    );
+    assert!(
+        by_name.contains("secret_not_allowed") && !by_name.contains(CANARY),
+        "{by_name}"
+    );
 
     // The agent has a pooled connection to the application by now.
     assert!(curl(&site, &["-H", &token, &url]).contains(CANARY));
     write_config("other.corp:443");
     site.agents[0].process.send_sighup();
     eventually("the new policy takes effect", TIMEOUT, || {
-        curl(&site, &["-H", &token, &url]).contains("is not allowed to be sent to").then_some(())
+        curl(&site, &["-H", &token, &url])
+            .contains("is not allowed to be sent to")
+            .then_some(())
     });
 
-    let log = site.run(&["agents", "logs", "agent-1"]).assert_success().stdout;
+    let log = site
+        .run(&["agents", "logs", "agent-1"])
+        .assert_success()
+        .stdout;
     let as_decimal = format!("{:?}", CANARY.as_bytes());
-    assert!(!log.contains(CANARY) && !log.contains(as_decimal.trim_matches(['[', ']'])), "{log}");
+    assert!(
+        !log.contains(CANARY) && !log.contains(as_decimal.trim_matches(['[', ']'])),
+        "{log}"
+    );
 }
 
 /// A PostgreSQL server without TLS that sends this authentication request, and uses one SCRAM iteration. Reports
@@ -126,14 +226,20 @@ fn start_fake_postgres(request: &'static [u8]) -> (SocketAddr, Receiver<String>)
     (address, receiver)
 }
 
-fn authenticate(mut socket: TcpStream, request: &[u8], received: &Sender<String>) -> io::Result<()> {
+fn authenticate(
+    mut socket: TcpStream,
+    request: &[u8],
+    received: &Sender<String>,
+) -> io::Result<()> {
     // An SSLRequest has a body of 4 bytes.
     while read_body(&mut socket)?.len() == 4 {
         socket.write_all(b"N")?;
     }
     let mut request = request.to_vec();
     loop {
-        let length = u32::try_from(request.len() + 4).map_err(io::Error::other)?.to_be_bytes();
+        let length = u32::try_from(request.len() + 4)
+            .map_err(io::Error::other)?
+            .to_be_bytes();
         socket.write_all(&[&b"R"[..], &length, &request].concat())?;
         socket.read_exact(&mut [0])?;
         let message = String::from_utf8_lossy(&read_body(&mut socket)?).into_owned();

@@ -36,7 +36,11 @@ impl VaultFixture {
 
     fn with_servers(store: OpenBao, database: Postgres, location: &str, ttls: [&str; 2]) -> Self {
         let rules = database.data_dir().join("pg_hba.conf");
-        fs::write(&rules, "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n").unwrap();
+        fs::write(
+            &rules,
+            "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n",
+        )
+        .unwrap();
         database.sql("SELECT pg_reload_conf()");
         database.sql("CREATE ROLE app LOGIN PASSWORD 'first'");
         database.sql("CREATE ROLE keeper SUPERUSER LOGIN PASSWORD 'keeps'");
@@ -51,22 +55,42 @@ impl VaultFixture {
         let address = site.create_resource_with("shop", target, &["--postgres", login]);
         let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = created["token"].as_str().unwrap().to_owned();
-        Self { site, store, database, address, token }
+        Self {
+            site,
+            store,
+            database,
+            address,
+            token,
+        }
     }
 
     fn psql(&self, sql: &str) -> Command {
         let mut psql = Command::new(self.database.tool_path("psql"));
-        let location = format!("host={} port={} user=etl", self.address.ip(), self.address.port());
-        psql.env("PGPASSWORD", &self.token).args(["-X", "-At", "-c", sql]);
-        psql.arg(format!("{location} sslmode=verify-full sslrootcert={}", self.site.ca_path()));
-        psql.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let location = format!(
+            "host={} port={} user=etl",
+            self.address.ip(),
+            self.address.port()
+        );
+        psql.env("PGPASSWORD", &self.token)
+            .args(["-X", "-At", "-c", sql]);
+        psql.arg(format!(
+            "{location} sslmode=verify-full sslrootcert={}",
+            self.site.ca_path()
+        ));
+        psql.stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         psql
     }
 
     fn query(&self, sql: &str) -> Result<String, String> {
         let output = self.psql(sql).output().map_err(|error| error.to_string())?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        if output.status.success() {
+            Ok(text(&output.stdout))
+        } else {
+            Err(text(&output.stderr))
+        }
     }
 
     /// Waits until `count` agents can log in.
@@ -80,7 +104,8 @@ impl VaultFixture {
 
     fn wait_for_healthy_agents(&self, up: u64) {
         eventually("members log in", TIMEOUT, || {
-            (self.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == up).then_some(())
+            (self.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == up)
+                .then_some(())
         });
     }
 }
@@ -88,10 +113,14 @@ impl VaultFixture {
 fn add_agents(site: &mut Site, count: usize, vault: &str, location: &str, policy: &str) {
     let file = site.path("agent.yaml");
     let secret = format!("source: 'vault:{location}', for: '127.0.0.1:1024-65535'{policy}");
-    let rest = format!("secrets: {{shop: {{{secret}}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
+    let rest =
+        format!("secrets: {{shop: {{{secret}}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
     fs::write(&file, format!("{vault}\n{rest}")).unwrap();
     for number in 0..count {
-        site.add_agent(&format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
+        site.add_agent(
+            &format!("agent-{number}"),
+            &["--config", file.to_str().unwrap()],
+        );
     }
     site.wait_for_members(count);
 }
@@ -109,7 +138,12 @@ fn configure_approle(store: &OpenBao, ttls: [&str; 2]) -> String {
     let first = format!("token_ttl={first}");
     let longest = format!("token_max_ttl={longest}");
     store.run(&["write", role, "token_policies=agent", &first, &longest]);
-    let secret = store.run(&["write", "-f", "-field=secret_id", &format!("{role}/secret-id")]);
+    let secret = store.run(&[
+        "write",
+        "-f",
+        "-field=secret_id",
+        &format!("{role}/secret-id"),
+    ]);
     fs::write(sibling_path("secret-id"), secret).unwrap();
     format!(
         "vault: {{address: '{}', ca: '{}', auth_method: approle, role: {}, credential: 'file:{}'}}",
@@ -153,13 +187,24 @@ fn static_password_can_rotate_and_survives_vault_outage() {
     assert_eq!(fixture.query("SELECT current_user").unwrap(), "app");
 
     // No login fails if Vault changes first.
-    fixture.store.run(&["kv", "put", "kv/shop", "password=second"]);
+    fixture
+        .store
+        .run(&["kv", "put", "kv/shop", "password=second"]);
     fixture.database.sql("ALTER ROLE app PASSWORD 'second'");
     (0..4).for_each(|_| assert_eq!(fixture.query("SELECT 1").unwrap(), "1"));
-    assert!(!fixture.site.run_json(&["resources", "test", "shop"]).to_string().contains("login_failed"));
+    assert!(
+        !fixture
+            .site
+            .run_json(&["resources", "test", "shop"])
+            .to_string()
+            .contains("login_failed")
+    );
     fixture.wait_for_successful_probes(2);
 
-    let mut open = fixture.psql("SELECT pg_sleep(3), 'still there'").spawn().unwrap();
+    let mut open = fixture
+        .psql("SELECT pg_sleep(3), 'still there'")
+        .spawn()
+        .unwrap();
     fixture.store.set_frozen(true);
     (0..20).for_each(|_| assert_eq!(fixture.query("SELECT 1").unwrap(), "1"));
     assert!(open.wait().unwrap().success());
@@ -167,9 +212,13 @@ fn static_password_can_rotate_and_survives_vault_outage() {
     fixture.store.set_frozen(false);
 
     // Revoke the agents' Vault tokens.
-    fixture.store.run(&["lease", "revoke", "-prefix", "auth/approle/login"]);
+    fixture
+        .store
+        .run(&["lease", "revoke", "-prefix", "auth/approle/login"]);
     fixture.database.sql("ALTER ROLE app PASSWORD 'third'");
-    fixture.store.run(&["kv", "put", "kv/shop", "password=third"]);
+    fixture
+        .store
+        .run(&["kv", "put", "kv/shop", "password=third"]);
     fixture.wait_for_successful_probes(2);
 }
 
@@ -178,7 +227,8 @@ fn static_password_can_rotate_and_survives_vault_outage() {
 fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
     let fixture = VaultFixture::new("database/creds/app", ["9s", "1h"]);
     fixture.wait_for_healthy_agents(2);
-    let created_users = |fixture: &VaultFixture| fixture.database.log().matches("CREATE ROLE \"v-").count();
+    let created_users =
+        |fixture: &VaultFixture| fixture.database.log().matches("CREATE ROLE \"v-").count();
     // Each lease is renewed after 6 s of its 9 s, and so is each token.
     let started = std::time::Instant::now();
     let mut logins = 0;
@@ -187,7 +237,11 @@ fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
         assert!(user.starts_with("v-approle-app-"), "{user}");
         logins += 1;
     }
-    assert_eq!(created_users(&fixture), 2, "after {logins} logins and as many probes as there were seconds");
+    assert_eq!(
+        created_users(&fixture),
+        2,
+        "after {logins} logins and as many probes as there were seconds"
+    );
 }
 
 #[test]
@@ -195,10 +249,16 @@ fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
 fn stopping_agent_revokes_its_dynamic_user() {
     let fixture = VaultFixture::new("database/creds/app", ["1h", "1h"]);
     fixture.wait_for_healthy_agents(2);
-    let user_count = || fixture.query("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'v-%'").ok();
+    let user_count = || {
+        fixture
+            .query("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'v-%'")
+            .ok()
+    };
     assert_eq!(user_count().unwrap(), "2");
     fixture.site.agents[1].process.terminate();
-    eventually("its user is gone", TIMEOUT, || (user_count()? == "1").then_some(()));
+    eventually("its user is gone", TIMEOUT, || {
+        (user_count()? == "1").then_some(())
+    });
 }
 
 #[test]
@@ -207,10 +267,14 @@ fn dynamic_user_is_replaced_before_max_ttl() {
     let fixture = VaultFixture::new("database/creds/app", ["9s", "20s"]);
     fixture.wait_for_healthy_agents(2);
     let mut users = BTreeSet::new();
-    eventually("each agent has its third user", Duration::from_secs(60), || {
-        users.insert(fixture.query("SELECT session_user").unwrap());
-        (users.len() >= 6).then_some(())
-    });
+    eventually(
+        "each agent has its third user",
+        Duration::from_secs(60),
+        || {
+            users.insert(fixture.query("SELECT session_user").unwrap());
+            (users.len() >= 6).then_some(())
+        },
+    );
 }
 
 #[test]
@@ -221,7 +285,10 @@ fn dynamic_users_work_with_mariadb() {
     database.sql("CREATE DATABASE shop; CREATE USER keeper@'%' IDENTIFIED BY 'keeps'");
     database.sql("GRANT ALL ON *.* TO keeper@'%' WITH GRANT OPTION");
     let vault = configure_approle(&store, ["1h", "1h"]);
-    let url = format!("connection_url={{{{username}}}}:{{{{password}}}}@tcp(127.0.0.1:{})/", database.port());
+    let url = format!(
+        "connection_url={{{{username}}}}:{{{{password}}}}@tcp(127.0.0.1:{})/",
+        database.port()
+    );
     let plugin = "plugin_name=mysql-database-plugin";
     let admin_login = ["username=keeper", "password=keeps"];
     store.run(&[
@@ -234,13 +301,22 @@ fn dynamic_users_work_with_mariadb() {
         admin_login[1],
     ]);
     let creation_statements = "creation_statements=CREATE USER '{{name}}'@'%' IDENTIFIED BY '{{password}}'; GRANT ALL ON shop.* TO '{{name}}'@'%'";
-    store.run(&["write", "database/roles/app", "db_name=shop", creation_statements]);
+    store.run(&[
+        "write",
+        "database/roles/app",
+        "db_name=shop",
+        creation_statements,
+    ]);
     let mut site = Site::builder().start();
     // MySQL requests the cleartext password of a new user.
     let policy = if is_mysql() { ", min_tls: require" } else { "" };
     add_agents(&mut site, 1, &vault, "database/creds/app", policy);
     let login = "user=app,password=secret:shop,database=shop";
-    site.create_resource_with("shop", format!("127.0.0.1:{}", database.port()), &["--mysql", login]);
+    site.create_resource_with(
+        "shop",
+        format!("127.0.0.1:{}", database.port()),
+        &["--mysql", login],
+    );
     // A check has one second, which may not be enough for Vault to create the user.
     eventually("the agent logs in", TIMEOUT, || {
         (site.run(&["resources", "test", "shop"]).try_json()?[0]["result"] == "ok").then_some(())
@@ -248,8 +324,12 @@ fn dynamic_users_work_with_mariadb() {
     let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
     let query = &mysql_shell_command(&["--skip-ssl", "-e", "SELECT USER()"]);
     let connect = ["connect", "site/shop", "--exec", "sh", "-c", query];
-    let output =
-        site.run_with_env(&connect, &[("WARREN_TOKEN", created["token"].as_str().unwrap())]).assert_success();
+    let output = site
+        .run_with_env(
+            &connect,
+            &[("WARREN_TOKEN", created["token"].as_str().unwrap())],
+        )
+        .assert_success();
     assert!(output.stdout.starts_with("v-"), "{}", output.stdout);
 }
 
@@ -274,23 +354,46 @@ fn doctor_reports_each_unreadable_secret() {
         let file = store.ca().with_file_name("agent.yaml");
         fs::write(&file, format!("{vault}\nsecrets: {{{secrets}}}\n")).unwrap();
         let mut doctor = warren();
-        doctor.args(["doctor", "--output", "json", "--gateway", "https://127.0.0.1:1", "--config"]).arg(file);
-        let report =
-            CliOutput::from(doctor.arg("--data-dir").arg(&folder).output().unwrap()).try_json().unwrap();
+        doctor
+            .args([
+                "doctor",
+                "--output",
+                "json",
+                "--gateway",
+                "https://127.0.0.1:1",
+                "--config",
+            ])
+            .arg(file);
+        let report = CliOutput::from(doctor.arg("--data-dir").arg(&folder).output().unwrap())
+            .try_json()
+            .unwrap();
         move |name: &str| {
-            let check = report["checks"].as_array().unwrap().iter().find(|check| check["subject"] == name);
-            check.map(|check| format!("{}: {}", check["status"], check["message"])).unwrap_or_default()
+            let check = report["checks"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|check| check["subject"] == name);
+            check
+                .map(|check| format!("{}: {}", check["status"], check["message"]))
+                .unwrap_or_default()
         }
     };
     let check_result = run_doctor(&vault);
     for (name, expected) in [
         ("good", "ok"),
         ("lent", "ok"),
-        ("field", "field `pass` not found (available fields: password)"),
+        (
+            "field",
+            "field `pass` not found (available fields: password)",
+        ),
         ("forbidden", "permission denied"),
         ("user", "permission denied"),
     ] {
-        assert!(check_result(name).contains(expected), "{name}: {}", check_result(name));
+        assert!(
+            check_result(name).contains(expected),
+            "{name}: {}",
+            check_result(name)
+        );
     }
     let without_ca = vault.replace(&format!("ca: '{}', ", store.ca().display()), "");
     assert!(
@@ -299,5 +402,9 @@ fn doctor_reports_each_unreadable_secret() {
         run_doctor(&without_ca)("good")
     );
     store.run(&["operator", "seal"]);
-    assert!(run_doctor(&vault)("good").contains("is sealed"), "{}", run_doctor(&vault)("good"));
+    assert!(
+        run_doctor(&vault)("good").contains("is sealed"),
+        "{}",
+        run_doctor(&vault)("good")
+    );
 }

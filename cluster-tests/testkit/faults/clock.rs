@@ -16,7 +16,10 @@ pub struct FakeClock {
 impl FakeClock {
     #[expect(clippy::new_without_default, reason = "creates a file")]
     pub fn new() -> Self {
-        let dir = tempfile::Builder::new().prefix("warren-clock-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("warren-clock-")
+            .tempdir()
+            .expect("a temporary directory");
         let clock = Self { dir };
         clock.set_offset(0);
         clock
@@ -34,7 +37,10 @@ impl FakeClock {
         let library = requirements::libfaketime_path().expect("libfaketime is installed");
         LaunchEnv::default()
             .with_env("LD_PRELOAD", library.display().to_string())
-            .with_env("FAKETIME_TIMESTAMP_FILE", self.offset_file().display().to_string())
+            .with_env(
+                "FAKETIME_TIMESTAMP_FILE",
+                self.offset_file().display().to_string(),
+            )
             .with_env("FAKETIME_NO_CACHE", "1")
             .with_env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
     }

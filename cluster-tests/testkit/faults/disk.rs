@@ -30,8 +30,14 @@ impl SmallDisk {
     /// namespaces.
     pub fn mount(mount_point: &Path, kib: u32) -> Self {
         fs::create_dir_all(mount_point).expect("the test's directory can be written");
-        let mount = format!("mount -t tmpfs -o size={kib}k,mode=700 disk '{}'", mount_point.display());
-        Self { namespaces: Namespaces::new(&["--mount"], &mount), mount_point: mount_point.to_owned() }
+        let mount = format!(
+            "mount -t tmpfs -o size={kib}k,mode=700 disk '{}'",
+            mount_point.display()
+        );
+        Self {
+            namespaces: Namespaces::new(&["--mount"], &mount),
+            mount_point: mount_point.to_owned(),
+        }
     }
 
     /// Like [`Self::mount`], and copies the directory's files to the disk. Processes outside the disk's
@@ -43,28 +49,37 @@ impl SmallDisk {
             "cd '{path}' && mount -t tmpfs -o size={kib}k,nr_inodes=1000,mode=700 disk '{path}' && \
              cp -a ./. '{path}' && cd /"
         );
-        Self { namespaces: Namespaces::new(&["--mount"], &script), mount_point: mount_point.to_owned() }
+        Self {
+            namespaces: Namespaces::new(&["--mount"], &script),
+            mount_point: mount_point.to_owned(),
+        }
     }
 
     /// Changes mount options, such as `ro` and `rw`. For `ro`, no file may be open for writing.
     pub fn remount(&self, options: &str) {
         let mut mount = Command::new("nsenter");
         mount.arg(format!("--mount={}", self.namespaces.path("mnt")));
-        let output =
-            mount.args(["mount", "-o", &format!("remount,{options}")]).arg(&self.mount_point).output();
+        let output = mount
+            .args(["mount", "-o", &format!("remount,{options}")])
+            .arg(&self.mount_point)
+            .output();
         let output = output.expect("util-linux is installed");
         assert!(output.status.success(), "{output:?}");
     }
 
     /// Lowers the disk's inode limit to the number in use. To undo that, remount with a higher `nr_inodes`.
     pub fn exhaust_inodes(&self) {
-        let disk = statvfs(self.filler_path().with_file_name("")).expect("the small disk is mounted");
+        let disk =
+            statvfs(self.filler_path().with_file_name("")).expect("the small disk is mounted");
         self.remount(&format!("nr_inodes={}", disk.f_files - disk.f_ffree));
     }
 
     /// Returns a launch environment whose processes see the disk.
     pub fn launch_env(&self) -> LaunchEnv {
-        LaunchEnv { prefix: self.namespaces.nsenter_prefix(&[("mount", "mnt")]), ..LaunchEnv::default() }
+        LaunchEnv {
+            prefix: self.namespaces.nsenter_prefix(&[("mount", "mnt")]),
+            ..LaunchEnv::default()
+        }
     }
 
     /// Fills the disk completely, including any space that was freed since an earlier call.
@@ -93,7 +108,10 @@ impl SmallDisk {
 
     /// The path of the file that fills the disk, as seen from outside the disk's namespace.
     fn filler_path(&self) -> PathBuf {
-        let mount_point = self.mount_point.strip_prefix("/").expect("an absolute path");
+        let mount_point = self
+            .mount_point
+            .strip_prefix("/")
+            .expect("an absolute path");
         Path::new("/proc")
             .join(self.namespaces.pid().to_string())
             .join("root")
@@ -114,7 +132,10 @@ impl MountNamespace {
 
     /// Returns a launch environment whose processes see the mounts.
     pub fn launch_env(&self) -> LaunchEnv {
-        LaunchEnv { prefix: self.0.nsenter_prefix(&[("mount", "mnt")]), ..LaunchEnv::default() }
+        LaunchEnv {
+            prefix: self.0.nsenter_prefix(&[("mount", "mnt")]),
+            ..LaunchEnv::default()
+        }
     }
 
     /// Mounts the directory `source` at `mount_point`, with options such as `ro` or `rw`.
@@ -129,7 +150,10 @@ impl MountNamespace {
 
     fn run(&self, args: &[&str], paths: &[&Path]) {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--mount={}", self.0.path("mnt"))).args(args).args(paths);
+        command
+            .arg(format!("--mount={}", self.0.path("mnt")))
+            .args(args)
+            .args(paths);
         let output = command.output().expect("util-linux is installed");
         assert!(output.status.success(), "{output:?}");
     }
@@ -156,20 +180,40 @@ impl FsyncFault {
         let inject = format!("inject=fsync,fdatasync:{action}");
         // strace stops the process at every system call. On a busy machine, waiting for a CPU after each stop would
         // slow the whole process far more than the fault that is being tested.
-        let threads = fs::read_dir(format!("/proc/{}/task", process.pid())).expect("the process is running");
+        let threads =
+            fs::read_dir(format!("/proc/{}/task", process.pid())).expect("the process is running");
         for thread in threads.flatten() {
-            let id = thread.file_name().to_str().and_then(|id| id.parse().ok()).and_then(Pid::from_raw);
+            let id = thread
+                .file_name()
+                .to_str()
+                .and_then(|id| id.parse().ok())
+                .and_then(Pid::from_raw);
             // The thread may have exited.
             let _ = setpriority_process(Some(id.expect("a thread ID")), TRACED_NICENESS);
         }
         let mut tracer = Command::new("nice");
         tracer.args(["-n", &TRACED_NICENESS.to_string(), "strace"]);
-        tracer.args(["-f", "-e", "trace=fsync,fdatasync", "-e", &inject, "-o", "/dev/null", "-p"]);
-        tracer.arg(process.pid().to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
+        tracer.args([
+            "-f",
+            "-e",
+            "trace=fsync,fdatasync",
+            "-e",
+            &inject,
+            "-o",
+            "/dev/null",
+            "-p",
+        ]);
+        tracer
+            .arg(process.pid().to_string())
+            .stdin(Stdio::null())
+            .stderr(Stdio::piped());
         let mut tracer = tracer.spawn().expect("strace is installed");
         let stderr = BufReader::new(tracer.stderr.take().expect("output is piped"));
         let mut lines = stderr.lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.contains("attached")), "strace cannot be attached");
+        assert!(
+            lines.any(|line| line.contains("attached")),
+            "strace cannot be attached"
+        );
         // strace reports each new thread, and would die of SIGPIPE if the pipe were closed.
         std::thread::spawn(move || lines.for_each(drop));
         Self { tracer }

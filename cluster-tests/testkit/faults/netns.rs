@@ -72,11 +72,18 @@ impl Namespaces {
         let script = format!("{script} && echo made && exec cat");
         let mut holder = Command::new("unshare");
         holder.args(kinds).args(["--", "sh", "-e", "-c", &script]);
-        let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux");
+        let mut holder = holder
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("util-linux");
         let mut stdout = String::new();
         let output = holder.stdout.take().expect("output is piped");
         let read_result = BufReader::new(output).read_line(&mut stdout);
-        assert!(read_result.is_ok() && stdout == "made\n", "cannot create namespaces: {script}");
+        assert!(
+            read_result.is_ok() && stdout == "made\n",
+            "cannot create namespaces: {script}"
+        );
         Self { holder }
     }
 
@@ -91,8 +98,14 @@ impl Namespaces {
 
     /// Returns the `nsenter` arguments that run a command in the namespaces.
     pub(crate) fn nsenter_prefix(&self, kinds: &[(&str, &str)]) -> Vec<String> {
-        let flags = kinds.iter().map(|(flag, kind)| format!("--{flag}={}", self.path(kind)));
-        ["nsenter".to_owned()].into_iter().chain(flags).chain(["--".to_owned()]).collect()
+        let flags = kinds
+            .iter()
+            .map(|(flag, kind)| format!("--{flag}={}", self.path(kind)));
+        ["nsenter".to_owned()]
+            .into_iter()
+            .chain(flags)
+            .chain(["--".to_owned()])
+            .collect()
     }
 }
 
@@ -110,7 +123,10 @@ pub struct Firewall(());
 impl Firewall {
     /// Creates the nftables chain. Panics outside a test namespace.
     pub fn install() -> Self {
-        assert!(IN_TEST_NAMESPACE.get(), "firewall rules require a test namespace");
+        assert!(
+            IN_TEST_NAMESPACE.get(),
+            "firewall rules require a test namespace"
+        );
         run_command("nft", &["add", "table", "inet", "faults"]);
         let chain = "add chain inet faults in { type filter hook input priority 0 ; }";
         run_command("nft", &chain.split(' ').collect::<Vec<_>>());
@@ -126,7 +142,10 @@ impl Firewall {
     pub fn reject_port(&self, port: u16) {
         // The reset itself arrives at the same interface and must pass.
         let no_reset = ["tcp", "flags", "&", "rst", "==", "0"];
-        self.add_rules(port, &[&no_reset[..], &["reject", "with", "tcp", "reset"]].concat());
+        self.add_rules(
+            port,
+            &[&no_reset[..], &["reject", "with", "tcp", "reset"]].concat(),
+        );
     }
 
     /// Removes all rules.
@@ -137,7 +156,9 @@ impl Firewall {
     fn add_rules(&self, port: u16, verdict: &[&str]) {
         let port = port.to_string();
         for direction in ["sport", "dport"] {
-            let mut args = vec!["add", "rule", "inet", "faults", "in", "tcp", direction, &port];
+            let mut args = vec![
+                "add", "rule", "inet", "faults", "in", "tcp", direction, &port,
+            ];
             args.extend(verdict);
             run_command("nft", &args);
         }
@@ -148,22 +169,42 @@ impl Firewall {
 pub fn client_ports(address: SocketAddr) -> Vec<u16> {
     let port = format!(":{}", address.port());
     let listed = run_command("ss", &["-Htn", "state", "established", "dport", "=", &port]);
-    let local = |line: &str| line.split_whitespace().nth(2)?.rsplit_once(':')?.1.parse().ok();
+    let local = |line: &str| {
+        line.split_whitespace()
+            .nth(2)?
+            .rsplit_once(':')?
+            .1
+            .parse()
+            .ok()
+    };
     listed.lines().filter_map(local).collect()
 }
 
 /// Kills the sockets at both ends of all connections to `address`, with `ss -K`.
 pub fn kill_connections(address: SocketAddr) {
-    assert!(IN_TEST_NAMESPACE.get(), "killing sockets requires a test namespace");
+    assert!(
+        IN_TEST_NAMESPACE.get(),
+        "killing sockets requires a test namespace"
+    );
     let port = format!(":{}", address.port());
-    run_command("ss", &["-K", "-tn", "state", "established", "dport", "=", &port]);
-    run_command("ss", &["-K", "-tn", "state", "established", "sport", "=", &port]);
+    run_command(
+        "ss",
+        &["-K", "-tn", "state", "established", "dport", "=", &port],
+    );
+    run_command(
+        "ss",
+        &["-K", "-tn", "state", "established", "sport", "=", &port],
+    );
 }
 
 pub(crate) fn run_command(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output();
     let output = output.unwrap_or_else(|error| panic!("{program} is needed: {error}"));
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{program} {args:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     stdout
 }

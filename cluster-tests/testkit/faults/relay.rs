@@ -76,7 +76,10 @@ impl Relay {
             let inner = inner.clone();
             move || RelayInner::accept_loop(&inner)
         });
-        Self { inner, accept_thread: Some(accept_thread) }
+        Self {
+            inner,
+            accept_thread: Some(accept_thread),
+        }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -102,7 +105,9 @@ impl Relay {
 
     /// Closes all current connections immediately.
     pub fn cut(&self, mode: CloseMode) {
-        self.connections().iter().for_each(|connection| connection.cut(mode));
+        self.connections()
+            .iter()
+            .for_each(|connection| connection.cut(mode));
     }
 
     /// Stops forwarding in these directions on all connections. Connections stay open, and new ones are
@@ -137,9 +142,9 @@ impl Relay {
         let mut faults = lock(&self.inner.faults);
         for direction in Direction::BOTH {
             update(&mut faults[direction as usize], direction);
-            self.connections()
-                .iter()
-                .for_each(|connection| connection.update_faults(direction, |state| update(state, direction)));
+            self.connections().iter().for_each(|connection| {
+                connection.update_faults(direction, |state| update(state, direction))
+            });
         }
     }
 }
@@ -164,7 +169,9 @@ impl Drop for Relay {
 impl RelayInner {
     fn accept_loop(inner: &Arc<Self>) {
         while !inner.stopped.load(SeqCst) {
-            let accepted = lock(&inner.listener).as_ref().and_then(|listener| listener.accept().ok());
+            let accepted = lock(&inner.listener)
+                .as_ref()
+                .and_then(|listener| listener.accept().ok());
             match accepted {
                 Some((socket, _)) => {
                     inner.accepted.fetch_add(1, SeqCst);
@@ -179,14 +186,22 @@ impl RelayInner {
     /// Connects to the gateway. If that fails, the agent's connection is reset.
     fn connect(&self, agent: TcpStream) {
         let upstream = TcpStream::connect_timeout(&self.upstream, CONNECT_TIMEOUT);
-        let ready = upstream
-            .and_then(|gateway| configure_socket(&gateway).and(configure_socket(&agent)).map(|()| gateway));
+        let ready = upstream.and_then(|gateway| {
+            configure_socket(&gateway)
+                .and(configure_socket(&agent))
+                .map(|()| gateway)
+        });
         match ready {
             Ok(gateway) => {
                 let faults = lock(&self.faults);
                 let mut connections = lock(&self.connections);
                 connections.retain(RelayConnection::is_open);
-                connections.push(RelayConnection::spawn(self.accepted.load(SeqCst), agent, gateway, *faults));
+                connections.push(RelayConnection::spawn(
+                    self.accepted.load(SeqCst),
+                    agent,
+                    gateway,
+                    *faults,
+                ));
             }
             Err(_) => pump::reset_on_close(&agent),
         }

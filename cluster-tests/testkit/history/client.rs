@@ -9,7 +9,8 @@ use std::{
 };
 
 use super::{
-    CallOutcome, CallRecord, DocumentId, FINAL_READER, HistoryRecorder, Op, RecordedHistory, Revision,
+    CallOutcome, CallRecord, DocumentId, FINAL_READER, HistoryRecorder, Op, RecordedHistory,
+    Revision,
 };
 use crate::{
     GROUP, Site,
@@ -17,8 +18,8 @@ use crate::{
     rpc::{
         RpcClient, RpcError,
         admin::{
-            ConfigDocument, GetConfigRequest, GetHistoryRequest, GetHistoryResponse, RevisionResponse,
-            SetConfigRequest,
+            ConfigDocument, GetConfigRequest, GetHistoryRequest, GetHistoryResponse,
+            RevisionResponse, SetConfigRequest,
         },
     },
     thread_group::{StopFlag, ThreadGroup},
@@ -68,15 +69,18 @@ impl ConfigEditors {
         site.create_resource(MARKER_RESOURCE, &target);
         let admin = site.admin_client();
         let template = DocumentTemplate::from_config(
-            &get_config(&admin).expect("get config of a healthy group").document,
+            &get_config(&admin)
+                .expect("get config of a healthy group")
+                .document,
         );
         let request = SetConfigRequest {
             group: GROUP.to_owned(),
             document: template.render(0),
             expected_revision: None,
         };
-        let initial: RevisionResponse =
-            admin.call("Config/Set", request, CALL_TIMEOUT).expect("edit config of a healthy group");
+        let initial: RevisionResponse = admin
+            .call("Config/Set", request, CALL_TIMEOUT)
+            .expect("edit config of a healthy group");
         let history = Arc::new(HistoryRecorder::new(start));
         let next_document = Arc::new(AtomicU64::new(1));
         let client = |number: usize| EditorClient {
@@ -96,7 +100,12 @@ impl ConfigEditors {
             });
         }
         let initial = (initial.revision, 0);
-        Self { history, clients, template, initial }
+        Self {
+            history,
+            clients,
+            template,
+            initial,
+        }
     }
 
     /// All calls that have finished so far.
@@ -106,22 +115,38 @@ impl ConfigEditors {
 
     /// Stops the clients and returns all calls, followed by reads of the group's revision history.
     pub fn finish(self, site: &Site) -> RecordedHistory {
-        self.clients.stop_and_join().into_iter().for_each(|client| client.expect("a client does not panic"));
+        self.clients
+            .stop_and_join()
+            .into_iter()
+            .for_each(|client| client.expect("a client does not panic"));
         let admin = site.admin_client();
         // The rejection reports the latest committed revision.
-        let op = Op::Write { expected: Some(IMPOSSIBLE_REVISION), document: IMPOSSIBLE_REVISION };
+        let op = Op::Write {
+            expected: Some(IMPOSSIBLE_REVISION),
+            document: IMPOSSIBLE_REVISION,
+        };
         self.history.record(FINAL_READER, op, || {
             set_config(&admin, self.template.render(0), Some(IMPOSSIBLE_REVISION))
         });
-        let request = GetHistoryRequest { group: GROUP.to_owned(), limit: 1_000 };
+        let request = GetHistoryRequest {
+            group: GROUP.to_owned(),
+            limit: 1_000,
+        };
         let revisions: Result<GetHistoryResponse, RpcError> =
             admin.call("Config/GetHistory", request, CALL_TIMEOUT);
         for revision in revisions.map(|results| results.entries).unwrap_or_default() {
-            let seen = parse_document_id(&revision.document)
-                .map(|document| CallOutcome::Read { revision: revision.revision, document });
-            self.history.record(FINAL_READER, Op::Read, || seen.unwrap_or(CallOutcome::ReadFailed));
+            let seen = parse_document_id(&revision.document).map(|document| CallOutcome::Read {
+                revision: revision.revision,
+                document,
+            });
+            self.history.record(FINAL_READER, Op::Read, || {
+                seen.unwrap_or(CallOutcome::ReadFailed)
+            });
         }
-        RecordedHistory { initial: self.initial, calls: self.history.calls() }
+        RecordedHistory {
+            initial: self.initial,
+            calls: self.history.calls(),
+        }
     }
 }
 
@@ -150,12 +175,15 @@ struct EditorClient {
 impl EditorClient {
     fn call_gateway(&mut self, admin: &RpcClient, template: &DocumentTemplate) {
         let outcome = match self.choose_operation() {
-            None => self.history.record(self.number, Op::Read, || read_config(admin)),
+            None => self
+                .history
+                .record(self.number, Op::Read, || read_config(admin)),
             Some(expected) => {
                 let document = self.next_document.fetch_add(1, SeqCst);
                 let op = Op::Write { expected, document };
                 let text = template.render(document);
-                self.history.record(self.number, op, || set_config(admin, text, expected))
+                self.history
+                    .record(self.number, op, || set_config(admin, text, expected))
             }
         };
         self.update_known_revision(outcome);
@@ -183,18 +211,34 @@ impl EditorClient {
 }
 
 fn get_config(admin: &RpcClient) -> Result<ConfigDocument, RpcError> {
-    admin.call("Config/Get", GetConfigRequest { group: GROUP.to_owned() }, CALL_TIMEOUT)
+    admin.call(
+        "Config/Get",
+        GetConfigRequest {
+            group: GROUP.to_owned(),
+        },
+        CALL_TIMEOUT,
+    )
 }
 
 fn read_config(admin: &RpcClient) -> CallOutcome {
     let seen = get_config(admin)
         .ok()
         .and_then(|response| Some((response.revision, parse_document_id(&response.document)?)));
-    seen.map_or(CallOutcome::ReadFailed, |(revision, document)| CallOutcome::Read { revision, document })
+    seen.map_or(CallOutcome::ReadFailed, |(revision, document)| {
+        CallOutcome::Read { revision, document }
+    })
 }
 
-fn set_config(admin: &RpcClient, document: String, expected_revision: Option<Revision>) -> CallOutcome {
-    let request = SetConfigRequest { group: GROUP.to_owned(), document, expected_revision };
+fn set_config(
+    admin: &RpcClient,
+    document: String,
+    expected_revision: Option<Revision>,
+) -> CallOutcome {
+    let request = SetConfigRequest {
+        group: GROUP.to_owned(),
+        document,
+        expected_revision,
+    };
     match admin.call("Config/Set", request, CALL_TIMEOUT) {
         Ok(RevisionResponse { revision }) => CallOutcome::Written { revision },
         Err(failure) => classify_failure(&failure),
@@ -229,7 +273,10 @@ impl DocumentTemplate {
     fn from_config(document: &str) -> Self {
         let lines = document.lines().flat_map(|line| {
             let is_marker = line.trim_end() == format!("  {MARKER_RESOURCE}:");
-            [Some(line.to_owned()), is_marker.then(|| "    description: edit-#".to_owned())]
+            [
+                Some(line.to_owned()),
+                is_marker.then(|| "    description: edit-#".to_owned()),
+            ]
         });
         Self(lines.flatten().collect::<Vec<_>>().join("\n"))
     }
@@ -241,6 +288,8 @@ impl DocumentTemplate {
 
 fn parse_document_id(document: &str) -> Option<DocumentId> {
     let rest = document.split_once("edit-")?.1;
-    let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());
+    let end = rest
+        .find(|letter: char| !letter.is_ascii_digit())
+        .unwrap_or(rest.len());
     rest[..end].parse().ok()
 }

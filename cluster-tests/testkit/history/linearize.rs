@@ -54,8 +54,9 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     while remaining > 0 {
         let event = timeline.events[position];
         let candidate = if position == timeline.first()
-            && let Some(call) =
-                timeline.minimal_calls().find(|call| step(&state, &calls[*call].op).as_ref() == Some(&state))
+            && let Some(call) = timeline
+                .minimal_calls()
+                .find(|call| step(&state, &calls[*call].op).as_ref() == Some(&state))
         {
             // Linearize a call that leaves the state unchanged as early as possible. If a later position is
             // valid, so is this one.
@@ -66,7 +67,8 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
             // A fingerprint collision could hide a valid order, but never accept an invalid one. With 128
             // bits it is practically impossible.
             let next = step(&state, &calls[event.call].op).filter(|next| {
-                *next != state && visited.insert((fingerprint ^ fingerprints[event.call], next.clone()))
+                *next != state
+                    && visited.insert((fingerprint ^ fingerprints[event.call], next.clone()))
             });
             let Some(next) = next else {
                 position = timeline.next[position];
@@ -82,18 +84,33 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
             position = timeline.first();
             continue;
         }
-        if best_failure.as_ref().is_none_or(|best_failure| best_failure.order.len() < order.len()) {
+        if best_failure
+            .as_ref()
+            .is_none_or(|best_failure| best_failure.order.len() < order.len())
+        {
             let order = order.iter().map(|(call, _)| *call).collect();
-            best_failure =
-                Some(NoLinearization { order, state: state.clone(), call: event.call, gave_up: false });
+            best_failure = Some(NoLinearization {
+                order,
+                state: state.clone(),
+                call: event.call,
+                gave_up: false,
+            });
         }
         let gave_up = visited.len() > MAX_VISITED_STATES;
         // Backtrack to the last call that changed the state.
         loop {
             let Some((call, before)) = order.pop().filter(|_| !gave_up) else {
-                let failure = NoLinearization { order: Vec::new(), state, call: event.call, gave_up };
+                let failure = NoLinearization {
+                    order: Vec::new(),
+                    state,
+                    call: event.call,
+                    gave_up,
+                };
                 return Err(
-                    best_failure.map_or(failure, |best_failure| NoLinearization { gave_up, ..best_failure })
+                    best_failure.map_or(failure, |best_failure| NoLinearization {
+                        gave_up,
+                        ..best_failure
+                    }),
                 );
             };
             let changed = before != state;
@@ -144,7 +161,10 @@ impl Timeline {
         }
         // On a tie, invocations sort before responses, so that the calls count as concurrent.
         timed.sort_unstable();
-        let mut events = vec![TimelineEvent { call: usize::MAX, is_return: false }];
+        let mut events = vec![TimelineEvent {
+            call: usize::MAX,
+            is_return: false,
+        }];
         let mut invocation = vec![0; calls.len()];
         let mut completion = vec![None; calls.len()];
         for (_, is_return, call) in timed {
@@ -157,8 +177,16 @@ impl Timeline {
         }
         let count = events.len();
         let next = (0..count).map(|position| (position + 1) % count).collect();
-        let previous = (0..count).map(|position| (position + count - 1) % count).collect();
-        Self { events, next, previous, invocation, completion }
+        let previous = (0..count)
+            .map(|position| (position + count - 1) % count)
+            .collect();
+        Self {
+            events,
+            next,
+            previous,
+            invocation,
+            completion,
+        }
     }
 
     fn first(&self) -> usize {
@@ -173,7 +201,10 @@ impl Timeline {
     }
 
     fn unlink(&mut self, call: usize) {
-        for position in [Some(self.invocation[call]), self.completion[call]].into_iter().flatten() {
+        for position in [Some(self.invocation[call]), self.completion[call]]
+            .into_iter()
+            .flatten()
+        {
             let before = self.previous[position];
             let after = self.next[position];
             self.next[before] = after;
@@ -183,7 +214,10 @@ impl Timeline {
 
     /// Undoes `unlink`. Calls must be relinked in reverse order.
     fn relink(&mut self, call: usize) {
-        for position in [self.completion[call], Some(self.invocation[call])].into_iter().flatten() {
+        for position in [self.completion[call], Some(self.invocation[call])]
+            .into_iter()
+            .flatten()
+        {
             let before = self.previous[position];
             let after = self.next[position];
             self.next[before] = position;

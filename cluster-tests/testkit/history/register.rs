@@ -38,7 +38,9 @@ pub(super) fn check(
 ) -> Result<HistoryStats, Inconsistency> {
     let calls = calls_to_linearize(document, entries)?;
     let documents = documents_by_revision(revision, document, entries)?;
-    let order = linearize((revision, document), &calls, |state, entry| apply(&documents, *state, entry));
+    let order = linearize((revision, document), &calls, |state, entry| {
+        apply(&documents, *state, entry)
+    });
     let order = order.map_err(|failure| {
         let (at, holds) = failure.state;
         let placed = failure.order.len();
@@ -50,23 +52,34 @@ pub(super) fn check(
         ))
     })?;
     let count = |predicate: fn(&CallOutcome) -> bool| {
-        entries.iter().filter(|entry| predicate(&entry.outcome)).count()
+        entries
+            .iter()
+            .filter(|entry| predicate(&entry.outcome))
+            .count()
     };
-    let applied = order.iter().filter_map(|&call| write_outcome(&calls[call].op));
+    let applied = order
+        .iter()
+        .filter_map(|&call| write_outcome(&calls[call].op));
     Ok(HistoryStats {
         last_revision: applied.clone().fold(revision, |last, _| last + 1),
         written: count(|outcome| matches!(outcome, CallOutcome::Written { .. })),
         stale: count(|outcome| matches!(outcome, CallOutcome::Stale { .. })),
         rejected: count(|outcome| matches!(outcome, CallOutcome::Rejected)),
         unknown: count(|outcome| matches!(outcome, CallOutcome::Unknown)),
-        unknown_applied: applied.filter(|outcome| matches!(outcome, CallOutcome::Unknown)).count(),
+        unknown_applied: applied
+            .filter(|outcome| matches!(outcome, CallOutcome::Unknown))
+            .count(),
         reads: count(|outcome| matches!(outcome, CallOutcome::Read { .. })),
     })
 }
 
 /// The outcome of a call that changed the config.
 fn write_outcome(entry: &CallRecord) -> Option<CallOutcome> {
-    matches!(entry.outcome, CallOutcome::Written { .. } | CallOutcome::Unknown).then_some(entry.outcome)
+    matches!(
+        entry.outcome,
+        CallOutcome::Written { .. } | CallOutcome::Unknown
+    )
+    .then_some(entry.outcome)
 }
 
 /// Maps each observed revision to its document. Fails if a revision has two documents.
@@ -90,11 +103,16 @@ fn documents_by_revision(
         }
     }
     // The search would find this too, but only after trying every order of the indeterminate writes.
-    for entry in entries.iter().filter(|entry| entry.outcome == CallOutcome::Rejected) {
+    for entry in entries
+        .iter()
+        .filter(|entry| entry.outcome == CallOutcome::Rejected)
+    {
         if let Op::Write { document, .. } = entry.op
             && let Some((revision, _)) = documents.iter().find(|(_, seen)| **seen == document)
         {
-            return Err(Inconsistency(format!("a rejected write became revision {revision}: {entry:?}")));
+            return Err(Inconsistency(format!(
+                "a rejected write became revision {revision}: {entry:?}"
+            )));
         }
     }
     Ok(documents)
@@ -108,19 +126,26 @@ fn apply(
     let (revision, current) = state;
     match (entry.op, entry.outcome) {
         (Op::Write { expected, document }, CallOutcome::Written { revision: applied }) => {
-            let is_valid = expected.is_none_or(|expected| expected == revision) && applied == revision + 1;
+            let is_valid =
+                expected.is_none_or(|expected| expected == revision) && applied == revision + 1;
             is_valid.then_some((applied, document))
         }
         // An indeterminate write that cannot apply here is left out of the order. Knowing the next revision's
         // document prunes most orders early.
         (Op::Write { expected, document }, CallOutcome::Unknown) => {
             let is_valid = expected.is_none_or(|expected| expected == revision)
-                && documents.get(&(revision + 1)).is_none_or(|documents| *documents == document);
+                && documents
+                    .get(&(revision + 1))
+                    .is_none_or(|documents| *documents == document);
             is_valid.then_some((revision + 1, document))
         }
-        (Op::Write { expected: Some(expected), .. }, CallOutcome::Stale { actual }) => {
-            (expected != revision && actual == revision).then_some(state)
-        }
+        (
+            Op::Write {
+                expected: Some(expected),
+                ..
+            },
+            CallOutcome::Stale { actual },
+        ) => (expected != revision && actual == revision).then_some(state),
         (Op::OtherChange, CallOutcome::Unknown) => documents
             .get(&(revision + 1))
             .is_none_or(|next| *next == current)
@@ -143,24 +168,42 @@ fn calls_to_linearize(
         if let Op::Write { document, .. } = entry.op
             && written.insert(document, entry.invoked).is_some()
         {
-            return Err(Inconsistency(format!("document {document} was written by two calls: {entry:?}")));
+            return Err(Inconsistency(format!(
+                "document {document} was written by two calls: {entry:?}"
+            )));
         }
     }
     let mut calls = Vec::new();
     for entry in entries {
-        let call = |returned| Call { op: *entry, invoked: micros(entry.invoked), returned };
+        let call = |returned| Call {
+            op: *entry,
+            invoked: micros(entry.invoked),
+            returned,
+        };
         match entry.outcome {
             CallOutcome::Written { .. } | CallOutcome::Stale { .. } => {
                 calls.push(call(Some(micros(entry.returned))))
             }
             CallOutcome::Unknown => calls.push(call(None)),
             CallOutcome::Read { document, .. } => {
-                let since = written.get(&document).copied().filter(|since| *since <= entry.returned);
+                let since = written
+                    .get(&document)
+                    .copied()
+                    .filter(|since| *since <= entry.returned);
                 let since = since.ok_or_else(|| {
-                    Inconsistency(format!("a read returned a document that was not yet written: {entry:?}"))
+                    Inconsistency(format!(
+                        "a read returned a document that was not yet written: {entry:?}"
+                    ))
                 })?;
-                let invoked = micros(if entry.client == FINAL_READER { since } else { entry.invoked });
-                calls.push(Call { invoked, ..call(Some(micros(entry.returned))) });
+                let invoked = micros(if entry.client == FINAL_READER {
+                    since
+                } else {
+                    entry.invoked
+                });
+                calls.push(Call {
+                    invoked,
+                    ..call(Some(micros(entry.returned)))
+                });
             }
             CallOutcome::Rejected | CallOutcome::ReadFailed => {}
         }

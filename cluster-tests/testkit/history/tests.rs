@@ -7,7 +7,13 @@ use crate::load::SeededRng;
 fn entry(invoked: u64, returned: u64, op: Op, outcome: CallOutcome) -> CallRecord {
     let invoked = Duration::from_millis(invoked);
     let returned = Duration::from_millis(returned);
-    CallRecord { client: 0, op, outcome, invoked, returned }
+    CallRecord {
+        client: 0,
+        op,
+        outcome,
+        invoked,
+        returned,
+    }
 }
 
 fn write(expected: Option<Revision>, document: DocumentId) -> Op {
@@ -40,7 +46,15 @@ fn sequential_history_is_consistent() {
         entry(6, 7, write(None, 3), written(2)),
         entry(8, 9, write(Some(2), 4), CallOutcome::Rejected),
     ]);
-    assert_eq!((stats.last_revision, stats.written, stats.stale, stats.rejected), (2, 2, 1, 1));
+    assert_eq!(
+        (
+            stats.last_revision,
+            stats.written,
+            stats.stale,
+            stats.rejected
+        ),
+        (2, 2, 1, 1)
+    );
 }
 
 #[test]
@@ -73,7 +87,11 @@ fn lost_acknowledged_write_is_detected() {
         // The group lost the first write, so the second one gets the same revision.
         entry(2, 3, write(Some(0), 2), written(1)),
     ];
-    assert!(assert_inconsistent(&lost).contains("document: 2"), "{}", assert_inconsistent(&lost));
+    assert!(
+        assert_inconsistent(&lost).contains("document: 2"),
+        "{}",
+        assert_inconsistent(&lost)
+    );
     let forgotten = [
         entry(0, 1, write(Some(0), 1), written(1)),
         entry(2, 3, write(Some(7), 2), CallOutcome::Stale { actual: 0 }),
@@ -88,7 +106,10 @@ fn stale_and_future_reads_are_detected() {
         entry(2, 3, write(None, 2), written(2)),
         entry(4, 5, Op::Read, seen(1, 1)),
     ]);
-    let future = [entry(0, 1, Op::Read, seen(1, 1)), entry(2, 3, write(None, 1), written(1))];
+    let future = [
+        entry(0, 1, Op::Read, seen(1, 1)),
+        entry(2, 3, write(None, 1), written(1)),
+    ];
     assert!(assert_inconsistent(&future).contains("not yet written"));
     // The read returned an uncommitted write: the write that precedes it in the order had not been invoked
     // yet.
@@ -123,7 +144,10 @@ fn write_applied_twice_is_detected() {
         entry(2, 3, Op::Read, seen(1, 1)),
         entry(4, 5, Op::Read, seen(2, 1)),
     ]);
-    assert_inconsistent(&[entry(0, 1, write(None, 1), written(1)), entry(2, 3, write(None, 2), written(3))]);
+    assert_inconsistent(&[
+        entry(0, 1, write(None, 1), written(1)),
+        entry(2, 3, write(None, 2), written(3)),
+    ]);
     // The write was applied, but its response was lost. The retry conflicts with the write's own revision.
     assert_inconsistent(&[
         entry(0, 1, write(Some(0), 1), CallOutcome::Stale { actual: 1 }),
@@ -166,25 +190,51 @@ fn long_history_is_checked_within_search_limit() {
     for number in 0..5_000 {
         let at = number * 10;
         // Three concurrent writes: one succeeds, one is stale, and one gets no response.
-        entries.push(entry(at, at + 9, write(Some(number), 3 * number + 1), written(number + 1)));
+        entries.push(entry(
+            at,
+            at + 9,
+            write(Some(number), 3 * number + 1),
+            written(number + 1),
+        ));
         let actual = number + number % 2;
-        entries.push(entry(at, at + 9, write(Some(99_999), 3 * number + 2), CallOutcome::Stale { actual }));
+        entries.push(entry(
+            at,
+            at + 9,
+            write(Some(99_999), 3 * number + 2),
+            CallOutcome::Stale { actual },
+        ));
         if number % 10 == 0 {
-            entries.push(entry(at, at + 9, write(Some(number), 3 * number + 3), CallOutcome::Unknown));
+            entries.push(entry(
+                at,
+                at + 9,
+                write(Some(number), 3 * number + 3),
+                CallOutcome::Unknown,
+            ));
         }
     }
     assert_eq!(assert_consistent(&entries).last_revision, 5_000);
-    entries.push(entry(60_000, 60_001, write(Some(99_999), 99_998), CallOutcome::Stale { actual: 4_999 }));
+    entries.push(entry(
+        60_000,
+        60_001,
+        write(Some(99_999), 99_998),
+        CallOutcome::Stale { actual: 4_999 },
+    ));
     assert_inconsistent(&entries);
 }
 
 #[test]
 fn many_indeterminate_writes_stay_within_search_limit() {
-    let mut entries: Vec<_> =
-        (1..=40).map(|document| entry(0, 1, write(None, document), CallOutcome::Unknown)).collect();
+    let mut entries: Vec<_> = (1..=40)
+        .map(|document| entry(0, 1, write(None, document), CallOutcome::Unknown))
+        .collect();
     for number in 0..500 {
         let at = 10 + number * 10;
-        entries.push(entry(at, at + 5, write(Some(number), 100 + number), written(number + 1)));
+        entries.push(entry(
+            at,
+            at + 5,
+            write(Some(number), 100 + number),
+            written(number + 1),
+        ));
     }
     // Two of the indeterminate writes were eventually applied.
     entries.push(entry(6_000, 6_001, Op::Read, seen(502, 7)));
@@ -199,10 +249,17 @@ fn search_agrees_with_brute_force() {
     for seed in 0..4_000 {
         let entries = random_history(&mut SeededRng::new(seed * 1_000));
         let found = check(0, 0, &entries).is_ok();
-        assert_eq!(found, brute_force_check(&entries), "seed {seed}: {entries:#?}");
+        assert_eq!(
+            found,
+            brute_force_check(&entries),
+            "seed {seed}: {entries:#?}"
+        );
         counts[usize::from(found)] += 1;
     }
-    assert!(counts.iter().all(|count| *count > 400), "both results are covered: {counts:?}");
+    assert!(
+        counts.iter().all(|count| *count > 400),
+        "both results are covered: {counts:?}"
+    );
 }
 
 /// Few calls with few revisions, so that consistent and inconsistent histories are about equally likely.
@@ -219,8 +276,21 @@ fn random_history(random: &mut SeededRng) -> Vec<CallRecord> {
         let outcome = match (op, random.below(5)) {
             (Op::Read | Op::OtherChange, _) => seen(random.below(3), random.below(count)),
             (_, 0) => CallOutcome::Unknown,
-            (Op::Write { expected: Some(_), .. }, 1) => CallOutcome::Stale { actual: random.below(3) },
-            (Op::Write { expected: Some(expected), .. }, _) => written(expected + 1),
+            (
+                Op::Write {
+                    expected: Some(_), ..
+                },
+                1,
+            ) => CallOutcome::Stale {
+                actual: random.below(3),
+            },
+            (
+                Op::Write {
+                    expected: Some(expected),
+                    ..
+                },
+                _,
+            ) => written(expected + 1),
             (Op::Write { .. }, _) => written(1 + random.below(3)),
         };
         entries.push(entry(invoked, invoked + 1 + random.below(6), op, outcome));
@@ -230,9 +300,15 @@ fn random_history(random: &mut SeededRng) -> Vec<CallRecord> {
 
 /// Tries every order of every subset that omits only unknown writes.
 fn brute_force_check(entries: &[CallRecord]) -> bool {
-    fn extend_order(entries: &[CallRecord], placed: &mut Vec<usize>, state: (Revision, DocumentId)) -> bool {
+    fn extend_order(
+        entries: &[CallRecord],
+        placed: &mut Vec<usize>,
+        state: (Revision, DocumentId),
+    ) -> bool {
         let needed = |entry: &CallRecord| entry.outcome != CallOutcome::Unknown;
-        let remaining: Vec<usize> = (0..entries.len()).filter(|index| !placed.contains(index)).collect();
+        let remaining: Vec<usize> = (0..entries.len())
+            .filter(|index| !placed.contains(index))
+            .collect();
         if !remaining.iter().any(|&index| needed(&entries[index])) {
             return true;
         }
@@ -246,7 +322,9 @@ fn brute_force_check(entries: &[CallRecord]) -> bool {
             if remaining.iter().any(|other| waits(&other)) {
                 return false;
             }
-            let Some(next) = apply_reference_model(state, entry) else { return false };
+            let Some(next) = apply_reference_model(state, entry) else {
+                return false;
+            };
             placed.push(index);
             let fits = extend_order(entries, placed, next);
             placed.pop();
@@ -261,7 +339,11 @@ fn apply_reference_model(
     (revision, document): (Revision, DocumentId),
     entry: &CallRecord,
 ) -> Option<(Revision, DocumentId)> {
-    let Op::Write { expected, document: new } = entry.op else {
+    let Op::Write {
+        expected,
+        document: new,
+    } = entry.op
+    else {
         return (entry.outcome == seen(revision, document)).then_some((revision, document));
     };
     let revision_matches = expected.is_none() || expected == Some(revision);
@@ -269,7 +351,9 @@ fn apply_reference_model(
         CallOutcome::Stale { actual } if !revision_matches && actual == revision => {
             Some((revision, document))
         }
-        CallOutcome::Written { revision: applied } if revision_matches && applied == revision + 1 => {
+        CallOutcome::Written { revision: applied }
+            if revision_matches && applied == revision + 1 =>
+        {
             Some((applied, new))
         }
         CallOutcome::Unknown if revision_matches => Some((revision + 1, new)),

@@ -68,15 +68,29 @@ impl BulkTarget {
             socket.set_read_timeout(Some(IO_TIMEOUT))?;
             socket.set_write_timeout(Some(IO_TIMEOUT))?;
             socket.read_exact(&mut header)?;
-            let mut words =
-                header.chunks_exact(8).map(|word| u64::from_be_bytes(word.try_into().unwrap_or_default()));
+            let mut words = header
+                .chunks_exact(8)
+                .map(|word| u64::from_be_bytes(word.try_into().unwrap_or_default()));
             let mut next = || words.next().unwrap_or_default();
             let seed = next();
-            let sizes = TransferSizes { up: next(), down: next() };
+            let sizes = TransferSizes {
+                up: next(),
+                down: next(),
+            };
             let stop = StopFlag::default();
             let total_received = AtomicU64::new(0);
-            let result = transfer(&socket, down(seed, sizes), up(seed, sizes), rate, &stop, &total_received);
-            shared_results.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, result);
+            let result = transfer(
+                &socket,
+                down(seed, sizes),
+                up(seed, sizes),
+                rate,
+                &stop,
+                &total_received,
+            );
+            shared_results
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(seed, result);
             Ok(())
         });
         Self { address, results }
@@ -84,9 +98,16 @@ impl BulkTarget {
 
     /// Waits for the session to end at the target, and returns the target's result.
     fn wait_for_result(&self, seed: u64) -> Result<(), String> {
-        let take_result = || self.results.lock().unwrap_or_else(PoisonError::into_inner).remove(&seed);
-        poll_until(TARGET_RESULT_TIMEOUT, take_result)
-            .map_or_else(|| Err("session did not finish".into()), |(result, _)| result)
+        let take_result = || {
+            self.results
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .remove(&seed)
+        };
+        poll_until(TARGET_RESULT_TIMEOUT, take_result).map_or_else(
+            || Err("session did not finish".into()),
+            |(result, _)| result,
+        )
     }
 }
 
@@ -106,7 +127,11 @@ impl BulkLoad {
         eventually("every session is open", IO_TIMEOUT, || {
             (total_started.load(SeqCst) == count).then_some(())
         });
-        Self { sessions, callers, received: total_received }
+        Self {
+            sessions,
+            callers,
+            received: total_received,
+        }
     }
 
     /// Bytes that the callers have received.
@@ -120,13 +145,22 @@ impl BulkLoad {
 
     /// Waits for all sessions and returns the errors of both sides.
     pub fn finish(self, target: &BulkTarget) -> Vec<String> {
-        let errors = self.sessions.into_iter().zip(self.callers.join()).flat_map(|(bulk, caller)| {
-            let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
-            let describe = move |side: &str, result: Result<(), String>| {
-                result.err().map(|reason| format!("{bulk:?}, at the {side}: {reason}"))
-            };
-            [describe("caller", at_caller), describe("target", target.wait_for_result(bulk.seed))]
-        });
+        let errors =
+            self.sessions
+                .into_iter()
+                .zip(self.callers.join())
+                .flat_map(|(bulk, caller)| {
+                    let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
+                    let describe = move |side: &str, result: Result<(), String>| {
+                        result
+                            .err()
+                            .map(|reason| format!("{bulk:?}, at the {side}: {reason}"))
+                    };
+                    [
+                        describe("caller", at_caller),
+                        describe("target", target.wait_for_result(bulk.seed)),
+                    ]
+                });
         errors.flatten().collect()
     }
 }
@@ -151,7 +185,14 @@ impl BulkSession {
         });
         started.fetch_add(1, SeqCst);
         let socket = opened.map_err(|error| format!("not opened: {error}"))?;
-        transfer(&socket, up(seed, sizes), down(seed, sizes), rate, stop, received)
+        transfer(
+            &socket,
+            up(seed, sizes),
+            down(seed, sizes),
+            rate,
+            stop,
+            received,
+        )
     }
 }
 
@@ -182,12 +223,16 @@ fn transfer(
     thread::scope(|scope| {
         let sender = scope.spawn(|| shut_down_on_error(send(socket, outgoing, rate, stop)));
         let receive_result = shut_down_on_error(receive(socket, incoming, total_received));
-        let send_result = sender.join().unwrap_or_else(|_| Err(TransferError::new("the sender panicked")));
+        let send_result = sender
+            .join()
+            .unwrap_or_else(|_| Err(TransferError::new("the sender panicked")));
         match (receive_result, send_result) {
             // A socket reports its reset only once, to the first reader or writer. The other one sees a
             // normal end.
             (Err(_), Err(send_result)) if send_result.is_reset => Err(send_result.reason),
-            (receive_result, send_result) => receive_result.and(send_result).map_err(|error| error.reason),
+            (receive_result, send_result) => receive_result
+                .and(send_result)
+                .map_err(|error| error.reason),
         }
     })
 }
@@ -201,11 +246,17 @@ struct TransferError {
 
 impl TransferError {
     fn new(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), is_reset: false }
+        Self {
+            reason: reason.into(),
+            is_reset: false,
+        }
     }
 
     fn from_io(error: &io::Error, context: impl Display) -> Self {
-        Self { reason: format!("{context}: {error}"), is_reset: error.kind() == ErrorKind::ConnectionReset }
+        Self {
+            reason: format!("{context}: {error}"),
+            is_reset: error.kind() == ErrorKind::ConnectionReset,
+        }
     }
 }
 
@@ -221,7 +272,9 @@ fn send(
     let mut sent = 0;
     while sent < length {
         if stop.is_set() {
-            return Err(TransferError::new(format!("stopped after {sent} of {length} bytes sent")));
+            return Err(TransferError::new(format!(
+                "stopped after {sent} of {length} bytes sent"
+            )));
         }
         // Random chunk sizes exercise every frame boundary.
         let chunk = (1 + random.below(MAX_CHUNK_LEN)).min(length - sent);
@@ -233,9 +286,9 @@ fn send(
         sent += chunk.len() as u64;
         wait::sleep_until(start + Duration::from_secs_f64(sent as f64 / rate as f64));
     }
-    socket
-        .shutdown(Shutdown::Write)
-        .map_err(|error| TransferError::from_io(&error, format_args!("after all {length} bytes sent")))
+    socket.shutdown(Shutdown::Write).map_err(|error| {
+        TransferError::from_io(&error, format_args!("after all {length} bytes sent"))
+    })
 }
 
 fn receive(
@@ -247,13 +300,23 @@ fn receive(
     let mut received = 0;
     loop {
         let count = uninterrupted(|| socket.read(&mut buffer)).map_err(|error| {
-            TransferError::from_io(&error, format_args!("after {received} of {length} bytes received"))
+            TransferError::from_io(
+                &error,
+                format_args!("after {received} of {length} bytes received"),
+            )
         })?;
         if count == 0 {
-            let early = || TransferError::new(format!("ended after {received} of {length} bytes received"));
-            return if received == length { Ok(()) } else { Err(early()) };
+            let early =
+                || TransferError::new(format!("ended after {received} of {length} bytes received"));
+            return if received == length {
+                Ok(())
+            } else {
+                Err(early())
+            };
         }
-        bytes.check(received, &buffer[..count]).map_err(TransferError::new)?;
+        bytes
+            .check(received, &buffer[..count])
+            .map_err(TransferError::new)?;
         received += count as u64;
         total_received.fetch_add(count as u64, SeqCst);
         if received > length {

@@ -38,7 +38,11 @@ impl ConnectLoad {
 
     /// Like [`start`](Self::start), but each caller fails over to the next address, as multi-host database
     /// drivers do. The first address rotates.
-    pub fn start_with_failover(addresses: &[SocketAddr], callers: usize, interval: Duration) -> Self {
+    pub fn start_with_failover(
+        addresses: &[SocketAddr],
+        callers: usize,
+        interval: Duration,
+    ) -> Self {
         let all = Arc::new(Mutex::new(Vec::new()));
         let mut threads = ThreadGroup::default();
         for number in 0..callers {
@@ -52,17 +56,26 @@ impl ConnectLoad {
                     wait::sleep_until(due);
                     let attempt = open_session(&addresses);
                     addresses.rotate_left(1);
-                    attempts.lock().unwrap_or_else(PoisonError::into_inner).push(attempt);
+                    attempts
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push(attempt);
                     due = (due + interval).max(Instant::now());
                 }
             });
         }
-        Self { attempts: all, callers: threads }
+        Self {
+            attempts: all,
+            callers: threads,
+        }
     }
 
     /// Returns the number of finished attempts, successful or not.
     pub fn count(&self) -> usize {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.attempts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .len()
     }
 
     /// Stops the callers and returns all attempts, ordered by start time.
@@ -70,7 +83,8 @@ impl ConnectLoad {
         for caller in self.callers.stop_and_join() {
             caller.expect("a caller does not panic");
         }
-        let mut attempts = std::mem::take(&mut *self.attempts.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut attempts =
+            std::mem::take(&mut *self.attempts.lock().unwrap_or_else(PoisonError::into_inner));
         attempts.sort_by_key(|attempt| attempt.started);
         attempts
     }
@@ -93,5 +107,11 @@ fn open_session(addresses: &[SocketAddr]) -> ConnectAttempt {
             break;
         }
     }
-    ConnectAttempt { started, elapsed: started.elapsed(), outcome, addresses_tried, local_addr }
+    ConnectAttempt {
+        started,
+        elapsed: started.elapsed(),
+        outcome,
+        addresses_tried,
+        local_addr,
+    }
 }

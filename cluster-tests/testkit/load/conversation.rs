@@ -51,7 +51,11 @@ impl Conversation {
     pub fn connect(address: SocketAddr, seed: u64) -> io::Result<Self> {
         let socket = caller::connect(address)?;
         socket.set_read_timeout(Some(IO_TIMEOUT))?;
-        Ok(Self { socket, seed, sequence: 0 })
+        Ok(Self {
+            socket,
+            seed,
+            sequence: 0,
+        })
     }
 
     /// The caller's address, as the gateway sees it.
@@ -74,7 +78,8 @@ impl Conversation {
     ///
     /// Fails on an I/O error or an unexpected response.
     pub fn round_trip(&mut self) -> Result<(), ConversationError> {
-        self.socket.write_all(&encode_request(self.seed, self.sequence))?;
+        self.socket
+            .write_all(&encode_request(self.seed, self.sequence))?;
         let mut received = [0; MESSAGE_LEN];
         self.socket.read_exact(&mut received)?;
         if received != encode_response(self.seed, self.sequence) {
@@ -97,7 +102,9 @@ impl Conversation {
         self.socket.shutdown(Shutdown::Write)?;
         match uninterrupted(|| self.socket.read(&mut [0]))? {
             0 => Ok(()),
-            1.. => Err(ConversationError::Corrupted("received data after the last response".to_owned())),
+            1.. => Err(ConversationError::Corrupted(
+                "received data after the last response".to_owned(),
+            )),
         }
     }
 }
@@ -134,6 +141,9 @@ fn encode_message(seed: u64, sequence: u64, pattern: BytePattern) -> [u8; MESSAG
     let mut message = [0; MESSAGE_LEN];
     message[..8].copy_from_slice(&seed.to_be_bytes());
     message[8..HEADER_LEN].copy_from_slice(&sequence.to_be_bytes());
-    pattern.fill(sequence * (MESSAGE_LEN - HEADER_LEN) as u64, &mut message[HEADER_LEN..]);
+    pattern.fill(
+        sequence * (MESSAGE_LEN - HEADER_LEN) as u64,
+        &mut message[HEADER_LEN..],
+    );
     message
 }

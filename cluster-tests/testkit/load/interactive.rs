@@ -44,7 +44,10 @@ pub struct InteractiveSummary {
 }
 
 impl InteractiveTarget {
-    #[expect(clippy::new_without_default, reason = "it binds a port and starts a thread")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "it binds a port and starts a thread"
+    )]
     pub fn new() -> Self {
         let address = target::serve(|mut socket| {
             socket.set_nodelay(true)?;
@@ -90,15 +93,21 @@ impl InteractiveLoad {
                     latencies.push(latency);
                     responses.fetch_add(1, SeqCst);
                 });
-                let ended = result
-                    .and_then(|()| conversation.finish().map_err(|error| format!("at the end: {error}")));
+                let ended = result.and_then(|()| {
+                    conversation
+                        .finish()
+                        .map_err(|error| format!("at the end: {error}"))
+                });
                 ended.map_err(|reason| format!("session {number} with seed {seed}: {reason}"))?;
                 Ok(latencies)
             });
         }
         let all_open = || (total_started.load(SeqCst) == count as u64).then_some(());
         eventually("every session is open", IO_TIMEOUT, all_open);
-        Self { responses: total_responses, callers }
+        Self {
+            responses: total_responses,
+            callers,
+        }
     }
 
     /// Returns the number of responses so far, across all sessions.
@@ -113,7 +122,10 @@ impl InteractiveLoad {
 
     /// Stops the load. Each session waits for its last response, half-closes, and expects EOF.
     pub fn finish(self) -> InteractiveSummary {
-        let mut summary = InteractiveSummary { failures: Vec::new(), latencies: Vec::new() };
+        let mut summary = InteractiveSummary {
+            failures: Vec::new(),
+            latencies: Vec::new(),
+        };
         for caller in self.callers.stop_and_join() {
             match caller {
                 Ok(Ok(latencies)) => summary.latencies.extend(latencies),
@@ -139,7 +151,10 @@ impl InteractiveSummary {
     /// Returns a latency quantile. For example, 0.99 gives the p99.
     pub fn quantile(&self, fraction: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
-        self.latencies.get((last as f64 * fraction).round() as usize).copied().unwrap_or_default()
+        self.latencies
+            .get((last as f64 * fraction).round() as usize)
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -151,7 +166,8 @@ fn send_requests(
     mut on_response: impl FnMut(Duration),
 ) -> Result<(), String> {
     // Stagger the sessions.
-    let mut due = Instant::now() + interval.mul_f64(SeededRng::new(seed).below(1_000) as f64 / 1_000.0);
+    let mut due =
+        Instant::now() + interval.mul_f64(SeededRng::new(seed).below(1_000) as f64 / 1_000.0);
     while !stop.is_set() {
         wait::sleep_until(due);
         let sent = Instant::now();

@@ -40,7 +40,9 @@ impl BytePattern {
                 mismatch = Some(range);
             }
         });
-        mismatch.map_or(Ok(()), |range| Err(self.describe_mismatch(offset, range, received)))
+        mismatch.map_or(Ok(()), |range| {
+            Err(self.describe_mismatch(offset, range, received))
+        })
     }
 
     fn block(self, number: u64) -> [u8; BLOCK_LEN] {
@@ -67,11 +69,15 @@ impl BytePattern {
         let mut window_bytes = vec![0; (2 * SEARCH_RADIUS) as usize];
         let start = at.saturating_sub(SEARCH_RADIUS);
         self.fill(start, &mut window_bytes);
-        let origin =
-            window_bytes.windows(found.len()).position(|window| found.len() >= 16 && window == found);
+        let origin = window_bytes
+            .windows(found.len())
+            .position(|window| found.len() >= 16 && window == found);
         match origin {
             Some(origin) => {
-                format!("data mismatch at byte {at}: found data from offset {}", start + origin as u64)
+                format!(
+                    "data mismatch at byte {at}: found data from offset {}",
+                    start + origin as u64
+                )
             }
             None => format!("data mismatch at byte {at}: found unknown data {found:02x?}"),
         }
@@ -107,18 +113,30 @@ pub(super) fn splitmix64(seed: u64) -> u64 {
 
 fn noise_table() -> &'static [u8] {
     static TABLE: OnceLock<Vec<u8>> = OnceLock::new();
-    TABLE.get_or_init(|| (0..NOISE_LEN as u64 / 8).flat_map(|word| splitmix64(word).to_be_bytes()).collect())
+    TABLE.get_or_init(|| {
+        (0..NOISE_LEN as u64 / 8)
+            .flat_map(|word| splitmix64(word).to_be_bytes())
+            .collect()
+    })
 }
 
 /// Splits `length` bytes at `offset` along block boundaries. Calls `visit` with each block's number, the
 /// range within the block, and the range within the bytes.
-fn for_each_block(offset: u64, length: usize, mut visit: impl FnMut(u64, Range<usize>, Range<usize>)) {
+fn for_each_block(
+    offset: u64,
+    length: usize,
+    mut visit: impl FnMut(u64, Range<usize>, Range<usize>),
+) {
     let mut done = 0;
     while done < length {
         let at = offset + done as u64;
         let in_block = (at % BLOCK_LEN as u64) as usize;
         let count = (BLOCK_LEN - in_block).min(length - done);
-        visit(at / BLOCK_LEN as u64, in_block..in_block + count, done..done + count);
+        visit(
+            at / BLOCK_LEN as u64,
+            in_block..in_block + count,
+            done..done + count,
+        );
         done += count;
     }
 }

@@ -46,7 +46,11 @@ impl FloodTarget {
                 count.fetch_add(chunk.len() as u64, SeqCst);
             }
         });
-        Self { address, bytes_sent, seed }
+        Self {
+            address,
+            bytes_sent,
+            seed,
+        }
     }
 
     /// Bytes sent on all of the target's connections.
@@ -85,7 +89,9 @@ impl SlowReader {
     /// Fails if the connection failed or the data was corrupted.
     pub fn finish(self) -> Result<(), String> {
         let mut results = self.reader.stop_and_join().into_iter();
-        results.try_for_each(|result| result.unwrap_or_else(|_| Err("the slow reader panicked".into())))
+        results.try_for_each(|result| {
+            result.unwrap_or_else(|_| Err("the slow reader panicked".into()))
+        })
     }
 }
 

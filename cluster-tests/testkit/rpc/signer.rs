@@ -10,9 +10,20 @@ use crate::Site;
 /// Loads the signing key of a gateway that keeps its store and operator key in its data directory.
 pub fn gateway_key(site: &Site) -> TokenKey {
     let data = site.path("gateway").join("data");
-    let store = site.run(&["gateway", "--data-dir", data.to_str().expect("a path"), "--export", "-"]);
-    let rows = store.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let key = rows.map(|line| line["row"].clone()).find(|row| row["key"] == "token_key");
+    let store = site.run(&[
+        "gateway",
+        "--data-dir",
+        data.to_str().expect("a path"),
+        "--export",
+        "-",
+    ]);
+    let rows = store
+        .stdout
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let key = rows
+        .map(|line| line["row"].clone())
+        .find(|row| row["key"] == "token_key");
     let key = key.expect("a gateway has a key for its tokens");
     let operator = fs::read_to_string(data.join("operator.key")).expect("an operator key");
     let operator = OperatorKey::from_text(&operator).expect("an operator key");

@@ -71,7 +71,10 @@ impl SmtpReceiver {
     pub fn start() -> Self {
         let emails = Arc::default();
         let received: Arc<Mutex<Vec<ReceivedEmail>>> = Arc::clone(&emails);
-        Self { address: serve(move |socket| handle_smtp(socket, &received)), emails }
+        Self {
+            address: serve(move |socket| handle_smtp(socket, &received)),
+            emails,
+        }
     }
 
     pub fn url(&self) -> String {
@@ -109,20 +112,32 @@ fn handle_webhook(
     loop {
         line.clear();
         reader.read_line(&mut line)?;
-        let Some((name, value)) = line.trim_end().split_once(": ") else { break };
+        let Some((name, value)) = line.trim_end().split_once(": ") else {
+            break;
+        };
         headers.insert(name.to_ascii_lowercase(), value.to_owned());
     }
     // The sender was killed before it wrote its request.
     if headers.is_empty() {
         return Ok(());
     }
-    let length = headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or_default();
+    let length = headers
+        .get("content-length")
+        .and_then(|length| length.parse().ok())
+        .unwrap_or_default();
     let mut body = vec![0; length];
     reader.read_exact(&mut body)?;
     let body = String::from_utf8_lossy(&body).into_owned();
-    lock(requests).push(WebhookRequest { received_at: Instant::now(), headers, body });
+    lock(requests).push(WebhookRequest {
+        received_at: Instant::now(),
+        headers,
+        body,
+    });
     let status = lock(statuses).pop_front().unwrap_or(204);
-    write!(socket, "HTTP/1.1 {status} -\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+    write!(
+        socket,
+        "HTTP/1.1 {status} -\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+    )
 }
 
 fn handle_smtp(mut socket: TcpStream, emails: &Mutex<Vec<ReceivedEmail>>) -> io::Result<()> {

@@ -21,7 +21,10 @@ pub fn mirror() -> SocketAddr {
 
 /// Like [`mirror`], at a given free address.
 pub fn mirror_at(address: SocketAddr) {
-    target::serve_at(TcpListener::bind(address).expect("the address is free"), serve_mirror);
+    target::serve_at(
+        TcpListener::bind(address).expect("the address is free"),
+        serve_mirror,
+    );
 }
 
 fn serve_mirror(socket: TcpStream) -> io::Result<()> {
@@ -46,7 +49,9 @@ pub fn oauth_token_server(authorization: &'static str) -> SocketAddr {
             let is_authorized = head
                 .lines()
                 .any(|line| line.eq_ignore_ascii_case(&format!("authorization: {authorization}")));
-            let (status, body) = match form.starts_with(b"grant_type=client_credentials") && is_authorized {
+            let (status, body) = match form.starts_with(b"grant_type=client_credentials")
+                && is_authorized
+            {
                 true => {
                     let number = ISSUED.fetch_add(1, Relaxed) + 1;
                     (
@@ -56,9 +61,16 @@ pub fn oauth_token_server(authorization: &'static str) -> SocketAddr {
                         ),
                     )
                 }
-                false => ("401 Unauthorized", "{\"error\":\"invalid_client\"}".to_owned()),
+                false => (
+                    "401 Unauthorized",
+                    "{\"error\":\"invalid_client\"}".to_owned(),
+                ),
             };
-            write!(socket, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+            write!(
+                socket,
+                "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )?;
         }
         Ok(())
     })
@@ -67,7 +79,9 @@ pub fn oauth_token_server(authorization: &'static str) -> SocketAddr {
 fn content_length(head: &str) -> u64 {
     let mut fields = head.lines().filter_map(|line| line.split_once(": "));
     let length = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
-    length.and_then(|(_, length)| length.parse().ok()).unwrap_or_default()
+    length
+        .and_then(|(_, length)| length.parse().ok())
+        .unwrap_or_default()
 }
 
 /// Reads the request line and headers. Returns `None` at EOF.
@@ -82,15 +96,28 @@ fn read_head(reader: &mut impl BufRead) -> io::Result<Option<String>> {
 }
 
 /// Responds to one request. Returns whether the connection can be reused.
-fn respond(reader: &mut BufReader<TcpStream>, mut socket: &TcpStream, head: &str) -> io::Result<bool> {
+fn respond(
+    reader: &mut BufReader<TcpStream>,
+    mut socket: &TcpStream,
+    head: &str,
+) -> io::Result<bool> {
     let header = |name: &str| {
-        let mut fields = head.lines().skip(1).filter_map(|line| line.split_once(": "));
-        fields.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        let mut fields = head
+            .lines()
+            .skip(1)
+            .filter_map(|line| line.split_once(": "));
+        fields
+            .find(|(found, _)| found.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
     };
-    copy(&mut reader.by_ref().take(content_length(head)), &mut io::sink())?;
+    copy(
+        &mut reader.by_ref().take(content_length(head)),
+        &mut io::sink(),
+    )?;
     if header("upgrade").is_some() {
-        socket
-            .write_all(b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n")?;
+        socket.write_all(
+            b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n",
+        )?;
         copy(reader, &mut socket)?;
         return Ok(false);
     }
@@ -101,7 +128,10 @@ fn respond(reader: &mut BufReader<TcpStream>, mut socket: &TcpStream, head: &str
         return Ok(false);
     }
     if path == Some("/large") {
-        write!(socket, "HTTP/1.1 200 OK\r\nContent-Length: {LARGE_BODY_LEN}\r\n\r\n")?;
+        write!(
+            socket,
+            "HTTP/1.1 200 OK\r\nContent-Length: {LARGE_BODY_LEN}\r\n\r\n"
+        )?;
         socket.write_all(&vec![b'x'; LARGE_BODY_LEN])?;
         return Ok(true);
     }
@@ -109,12 +139,19 @@ fn respond(reader: &mut BufReader<TcpStream>, mut socket: &TcpStream, head: &str
     let status = match path {
         Some("/locked") => "401 Unauthorized".to_owned(),
         Some("/away") => {
-            format!("302 Found\r\nLocation: http://{}/there", header("host").unwrap_or_default())
+            format!(
+                "302 Found\r\nLocation: http://{}/there",
+                header("host").unwrap_or_default()
+            )
         }
         _ => "200 OK".to_owned(),
     };
     // Many applications write the headers and the body separately.
-    write!(socket, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len())?;
+    write!(
+        socket,
+        "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    )?;
     socket.write_all(body.as_bytes())?;
     Ok(true)
 }

@@ -58,12 +58,19 @@ impl FakeKubernetesApi {
                 let _ = respond(socket, &tls, &path, desired.load(Relaxed), &served);
             }
         });
-        Self { address, replicas, objects }
+        Self {
+            address,
+            replicas,
+            objects,
+        }
     }
 
     /// Serves `body` at `path`. A PATCH request replaces it with its own body.
     pub fn put(&self, path: &str, body: &str) {
-        self.objects.lock().expect("no thread has panicked").insert(path.to_owned(), body.to_owned());
+        self.objects
+            .lock()
+            .expect("no thread has panicked")
+            .insert(path.to_owned(), body.to_owned());
     }
 
     /// Sets the replica count, like `kubectl scale`. The test must start and stop the pods itself.
@@ -87,11 +94,18 @@ fn respond(
     let mut stream = BufReader::new(StreamOwned::new(connection, socket));
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head)? > 0 {}
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut patch = String::new();
-    stream.by_ref().take(length.unwrap_or(0)).read_to_string(&mut patch)?;
+    stream
+        .by_ref()
+        .take(length.unwrap_or(0))
+        .read_to_string(&mut patch)?;
     let has_token = head.contains(&format!("Bearer {TOKEN}\r\n"));
-    let mut objects = objects.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut objects = objects
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
     let (status, body) = match objects.get_mut(head.split(' ').nth(1).unwrap_or_default()) {
         Some(object) if has_token => {
             if head.starts_with("PATCH ") {
@@ -104,11 +118,17 @@ fn respond(
             let status = format!(r#"{{"readyReplicas": {}}}"#, replicas.saturating_sub(1));
             (
                 "200 OK",
-                format!(r#"{{"metadata": {{}}, "spec": {{"replicas": {replicas}}}, "status": {status}}}"#),
+                format!(
+                    r#"{{"metadata": {{}}, "spec": {{"replicas": {replicas}}}, "status": {status}}}"#
+                ),
             )
         }
         _ => ("403 Forbidden", String::new()),
     };
-    write!(stream.get_mut(), "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+    write!(
+        stream.get_mut(),
+        "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    )?;
     stream.get_mut().flush()
 }

@@ -64,7 +64,13 @@ impl LoadBalancer {
     ) -> Self {
         fs::create_dir_all(dir).expect("the test's directory can be written");
         let child = spawn(program, dir, Some(config), listen, args);
-        let balancer = Self { program, dir: dir.to_owned(), listen, args: args.to_vec(), child };
+        let balancer = Self {
+            program,
+            dir: dir.to_owned(),
+            listen,
+            args: args.to_vec(),
+            child,
+        };
         balancer.wait_until_listening();
         balancer
     }
@@ -89,12 +95,14 @@ impl LoadBalancer {
 
     /// Sends SIGSTOP to all of the balancer's processes.
     pub fn freeze(&self) {
-        kill_process_group(Pid::from_child(&self.child), Signal::STOP).expect("the balancer is running");
+        kill_process_group(Pid::from_child(&self.child), Signal::STOP)
+            .expect("the balancer is running");
     }
 
     /// Undoes [`Self::freeze`].
     pub fn thaw(&self) {
-        kill_process_group(Pid::from_child(&self.child), Signal::CONT).expect("the balancer is running");
+        kill_process_group(Pid::from_child(&self.child), Signal::CONT)
+            .expect("the balancer is running");
     }
 
     /// The balancer's standard output and standard error.
@@ -103,8 +111,15 @@ impl LoadBalancer {
     }
 
     fn wait_until_listening(&self) {
-        let is_listening = poll_until(START_TIMEOUT, || TcpStream::connect(self.listen).ok()).is_some();
-        assert!(is_listening, "{} does not listen on {}:\n{}", self.program.name(), self.listen, self.log());
+        let is_listening =
+            poll_until(START_TIMEOUT, || TcpStream::connect(self.listen).ok()).is_some();
+        assert!(
+            is_listening,
+            "{} does not listen on {}:\n{}",
+            self.program.name(),
+            self.listen,
+            self.log()
+        );
     }
 
     fn kill(&mut self) {
@@ -128,18 +143,30 @@ fn write_config(dir: &Path, config: &str) {
     fs::write(dir.join(CONFIG_FILE), config).expect("the test's directory can be written");
 }
 
-fn spawn(program: Program, dir: &Path, config: Option<&str>, listen: SocketAddr, args: &[String]) -> Child {
+fn spawn(
+    program: Program,
+    dir: &Path,
+    config: Option<&str>,
+    listen: SocketAddr,
+    args: &[String],
+) -> Child {
     if let Some(config) = config {
         write_config(dir, config);
     }
     let name = program.name();
-    let mut command = Command::new(find_program(name).unwrap_or_else(|| panic!("{name} is not installed")));
+    let mut command =
+        Command::new(find_program(name).unwrap_or_else(|| panic!("{name} is not installed")));
     let file = dir.join(CONFIG_FILE).display().to_string();
     match program {
         Program::Haproxy => command.args(["-W", "-db", "-f", &file]),
-        Program::Nginx => {
-            command.args(["-e", "stderr", "-c", &file, "-g", &format!("daemon off; pid {file}.pid;")])
-        }
+        Program::Nginx => command.args([
+            "-e",
+            "stderr",
+            "-c",
+            &file,
+            "-g",
+            &format!("daemon off; pid {file}.pid;"),
+        ]),
         Program::Traefik => command.args([
             format!("--providers.file.filename={file}"),
             format!("--entrypoints.warren.address={listen}"),
@@ -147,8 +174,19 @@ fn spawn(program: Program, dir: &Path, config: Option<&str>, listen: SocketAddr,
         ]),
         Program::Caddy => command.args(["run", "--adapter", "caddyfile", "--config", &file]),
     };
-    let log = File::options().create(true).append(true).open(dir.join("log")).expect("a log can be written");
-    command.args(args).current_dir(dir).env("HOME", dir).process_group(0);
-    command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file handle")).stderr(log);
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(dir.join("log"))
+        .expect("a log can be written");
+    command
+        .args(args)
+        .current_dir(dir)
+        .env("HOME", dir)
+        .process_group(0);
+    command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().expect("a file handle"))
+        .stderr(log);
     command.spawn().expect("the balancer starts")
 }

@@ -37,27 +37,43 @@ impl MariaDb {
     /// Like [`Self::start`], with extra options such as `--bind-address=0.0.0.0`.
     pub fn start_with(options: &[&str]) -> Self {
         assert!(server_binary().exists(), "MariaDB is not installed");
-        let dir = tempfile::Builder::new().prefix("warren-my-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("warren-my-")
+            .tempdir()
+            .expect("a temporary directory");
         let port = crate::ports::reserve().port();
         let options = options.iter().map(ToString::to_string).collect();
-        let server = Self { dir, port, options, child: Mutex::default() };
+        let server = Self {
+            dir,
+            port,
+            options,
+            child: Mutex::default(),
+        };
         let mut init = if is_mysql() {
             let mut init = Command::new(server_binary());
             init.args(["--no-defaults", "--initialize-insecure"]);
             init
         } else {
             let mut init = Command::new("mariadb-install-db");
-            init.args(["--no-defaults", "--skip-test-db", "--auth-root-authentication-method=normal"]);
+            init.args([
+                "--no-defaults",
+                "--skip-test-db",
+                "--auth-root-authentication-method=normal",
+            ]);
             init
         };
-        init.args(["--user=root", &format!("--datadir={}", server.path("data").display())]);
+        init.args([
+            "--user=root",
+            &format!("--datadir={}", server.path("data").display()),
+        ]);
         init.env("TMPDIR", server.dir.path());
         let output = init.output().expect("initialize data directory");
         assert!(output.status.success(), "{output:?}");
         let certified = rcgen::generate_simple_self_signed(["db.corp.internal".to_owned()]);
         let certified = certified.expect("a certificate");
         fs::write(server.path("cert"), certified.cert.pem()).expect("write temporary file");
-        fs::write(server.path("key"), certified.signing_key.serialize_pem()).expect("write temporary file");
+        fs::write(server.path("key"), certified.signing_key.serialize_pem())
+            .expect("write temporary file");
         server.launch();
         server
     }
@@ -66,17 +82,28 @@ impl MariaDb {
     pub fn launch(&self) {
         let path_of = |name: &str| self.path(name).display().to_string();
         let mut serve = Command::new("sh");
-        serve.args(["-c", r#""$@" & cat >/dev/null; kill -KILL $!; wait"#, "sh"]).arg(server_binary());
+        serve
+            .args(["-c", r#""$@" & cat >/dev/null; kill -KILL $!; wait"#, "sh"])
+            .arg(server_binary());
         serve.args([
             "--no-defaults",
             "--user=root",
             "--bind-address=127.0.0.1",
             "--innodb-buffer-pool-size=16M",
         ]);
-        serve.args(["--innodb-flush-log-at-trx-commit=0", &format!("--port={}", self.port)]);
-        serve.args([format!("--datadir={}", path_of("data")), format!("--socket={}", path_of("socket"))]);
+        serve.args([
+            "--innodb-flush-log-at-trx-commit=0",
+            &format!("--port={}", self.port),
+        ]);
+        serve.args([
+            format!("--datadir={}", path_of("data")),
+            format!("--socket={}", path_of("socket")),
+        ]);
         serve.arg(format!("--pid-file={}", path_of("pid")));
-        serve.args([format!("--ssl-cert={}", path_of("cert")), format!("--ssl-key={}", path_of("key"))]);
+        serve.args([
+            format!("--ssl-cert={}", path_of("cert")),
+            format!("--ssl-key={}", path_of("key")),
+        ]);
         if is_mysql() {
             serve.arg("--mysqlx=OFF");
         }
@@ -84,7 +111,10 @@ impl MariaDb {
         let log = File::create(self.path("log")).expect("a log can be written");
         // At startup, the server deletes all temporary tables in this directory, including other servers'.
         serve.env("TMPDIR", self.dir.path());
-        serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
+        serve
+            .stdin(Stdio::piped())
+            .stdout(log.try_clone().expect("a file handle"))
+            .stderr(log);
         let child = serve.spawn().expect("mariadbd starts");
         *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
         eventually("MariaDB is ready", START_TIMEOUT, || {
@@ -95,12 +125,18 @@ impl MariaDb {
     /// Stops the server cleanly, so that [`Self::launch`] finds every change.
     pub fn shut_down(&self) {
         self.sql("SHUTDOWN");
-        eventually("MariaDB has stopped", START_TIMEOUT, || (!self.path("pid").exists()).then_some(()));
+        eventually("MariaDB has stopped", START_TIMEOUT, || {
+            (!self.path("pid").exists()).then_some(())
+        });
         self.kill();
     }
 
     fn kill(&self) {
-        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let child = self
+            .child
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         if let Some(mut child) = child {
             drop(child.stdin.take());
             let _ = child.wait();
@@ -116,7 +152,10 @@ impl MariaDb {
 
     fn run_client(&self, statements: &str) -> Output {
         let mut client = mysql_client(&["-u", "root", "-e", statements, "-S"]);
-        client.arg(self.path("socket")).output().expect("the client runs")
+        client
+            .arg(self.path("socket"))
+            .output()
+            .expect("the client runs")
     }
 
     /// Returns the path of the server's self-signed certificate.
@@ -141,9 +180,15 @@ pub fn is_mysql() -> bool {
 /// Returns the server's own client, in batch mode and without column names. `options` are those of `mariadb`,
 /// and are translated for `mysql`.
 pub fn mysql_client(options: &[&str]) -> Command {
-    let program = if is_mysql() { server_binary().with_file_name("mysql") } else { "mariadb".into() };
+    let program = if is_mysql() {
+        server_binary().with_file_name("mysql")
+    } else {
+        "mariadb".into()
+    };
     let mut client = Command::new(program);
-    client.args(["--no-defaults", "-N", "-B"]).args(is_mysql().then_some("--commands"));
+    client
+        .args(["--no-defaults", "-N", "-B"])
+        .args(is_mysql().then_some("--commands"));
     client.args(options.iter().map(|&option| match option {
         "--ssl-verify-server-cert" if is_mysql() => "--ssl-mode=VERIFY_IDENTITY",
         "--skip-ssl-verify-server-cert" if is_mysql() => "--ssl-mode=VERIFY_CA",
@@ -157,7 +202,10 @@ pub fn mysql_client(options: &[&str]) -> Command {
 pub fn mysql_shell_command(options: &[&str]) -> String {
     let client = mysql_client(options);
     let words = [client.get_program()].into_iter().chain(client.get_args());
-    words.map(|word| format!("'{}'", word.display())).collect::<Vec<_>>().join(" ")
+    words
+        .map(|word| format!("'{}'", word.display()))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn server_binary() -> PathBuf {

@@ -31,17 +31,39 @@ impl OpenBao {
     /// Starts a server. Panics if `bao` is not installed.
     pub fn start() -> Self {
         requirements::require(&[Requirement::Program("bao")]);
-        let dir = tempfile::Builder::new().prefix("warren-bao-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("warren-bao-")
+            .tempdir()
+            .expect("a temporary directory");
         let port = crate::ports::reserve().port();
         let mut serve = Command::new("sh");
-        serve.args(["-c", r#""$@" & echo $! >pid; cat >/dev/null; kill -KILL $!; wait"#, "sh", "bao"]);
-        serve.args(["server", "-dev", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id", ROOT_TOKEN]);
+        serve.args([
+            "-c",
+            r#""$@" & echo $! >pid; cat >/dev/null; kill -KILL $!; wait"#,
+            "sh",
+            "bao",
+        ]);
+        serve.args([
+            "server",
+            "-dev",
+            "-dev-tls",
+            "-dev-no-store-token",
+            "-dev-root-token-id",
+            ROOT_TOKEN,
+        ]);
         serve.arg(format!("-dev-listen-address=127.0.0.1:{port}"));
         serve.arg(format!("-dev-tls-cert-dir={}", dir.path().display()));
         let log = File::create(dir.path().join("log")).expect("a log can be written");
         serve.current_dir(dir.path()).env("HOME", dir.path());
-        serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
-        let server = Self { child: serve.spawn().expect("bao starts"), dir, port };
+        serve
+            .stdin(Stdio::piped())
+            .stdout(log.try_clone().expect("a file handle"))
+            .stderr(log);
+        let server = Self {
+            child: serve.spawn().expect("bao starts"),
+            dir,
+            port,
+        };
         let is_ready = || server.run_cli(&["status"]).status.success().then_some(());
         eventually("OpenBao is ready", START_TIMEOUT, is_ready);
         server
@@ -56,8 +78,13 @@ impl OpenBao {
 
     fn run_cli(&self, args: &[&str]) -> Output {
         let mut bao = Command::new("bao");
-        bao.env("BAO_ADDR", self.url()).env("BAO_CACERT", self.ca()).env("BAO_TOKEN", ROOT_TOKEN);
-        bao.env("HOME", self.dir.path()).args(args).output().expect("bao runs")
+        bao.env("BAO_ADDR", self.url())
+            .env("BAO_CACERT", self.ca())
+            .env("BAO_TOKEN", ROOT_TOKEN);
+        bao.env("HOME", self.dir.path())
+            .args(args)
+            .output()
+            .expect("bao runs")
     }
 
     pub fn url(&self) -> String {
@@ -73,7 +100,15 @@ impl OpenBao {
     pub fn set_frozen(&self, is_frozen: bool) {
         let pid = fs::read_to_string(self.dir.path().join("pid")).expect("read pid file");
         let pid = Pid::from_raw(pid.trim().parse().expect("a number")).expect("a process");
-        kill_process(pid, if is_frozen { Signal::STOP } else { Signal::CONT }).expect("signal the server");
+        kill_process(
+            pid,
+            if is_frozen {
+                Signal::STOP
+            } else {
+                Signal::CONT
+            },
+        )
+        .expect("signal the server");
     }
 
     /// The server's whole log.

@@ -30,8 +30,11 @@ impl PgBouncer {
     pub fn start(server: &Postgres, user: &str, password: &str) -> Self {
         require(&[Requirement::Program("pgbouncer")]);
         let address = crate::ports::reserve();
-        let [config, users, log] = ["ini", "users", "log"]
-            .map(|suffix| server.data_dir().with_file_name(format!("pgbouncer.{suffix}")));
+        let [config, users, log] = ["ini", "users", "log"].map(|suffix| {
+            server
+                .data_dir()
+                .with_file_name(format!("pgbouncer.{suffix}"))
+        });
         let settings = format!(
             "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
              listen_port = {}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n",
@@ -42,11 +45,28 @@ impl PgBouncer {
         fs::write(&config, settings).expect("write temporary file");
         fs::write(&users, format!("\"{user}\" \"{password}\"\n")).expect("write temporary file");
         let mut serve = server.command_as_server_user("sh".as_ref());
-        serve.args(["-c", r#"pgbouncer "$1" & cat >/dev/null; kill -KILL $!; wait"#, "sh"]).arg(config);
-        serve.env("PATH", format!("{}:/usr/sbin", env::var("PATH").unwrap_or_default()));
-        serve.stdin(Stdio::piped()).stderr(File::create(&log).expect("a log can be written"));
-        let pooler = Self { address, log, child: serve.spawn().expect("pgbouncer starts") };
-        eventually("PgBouncer is ready", START_TIMEOUT, || pooler.log().contains("process up").then_some(()));
+        serve
+            .args([
+                "-c",
+                r#"pgbouncer "$1" & cat >/dev/null; kill -KILL $!; wait"#,
+                "sh",
+            ])
+            .arg(config);
+        serve.env(
+            "PATH",
+            format!("{}:/usr/sbin", env::var("PATH").unwrap_or_default()),
+        );
+        serve
+            .stdin(Stdio::piped())
+            .stderr(File::create(&log).expect("a log can be written"));
+        let pooler = Self {
+            address,
+            log,
+            child: serve.spawn().expect("pgbouncer starts"),
+        };
+        eventually("PgBouncer is ready", START_TIMEOUT, || {
+            pooler.log().contains("process up").then_some(())
+        });
         pooler
     }
 

@@ -41,23 +41,41 @@ impl Postgres {
 
     /// Like [`Self::start`], on the given port.
     pub fn start_at(port: u16, settings: &[&str]) -> Self {
-        let mut dirs =
-            VERSIONS.rev().map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")));
+        let mut dirs = VERSIONS
+            .rev()
+            .map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")));
         let bin = env::var_os("WARREN_POSTGRES_BIN").map(PathBuf::from);
         let bin = bin
             .or_else(|| dirs.find(|folder| folder.join("postgres").exists()))
             .expect("PostgreSQL is not installed");
-        let dir = tempfile::Builder::new().prefix("warren-pg-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("warren-pg-")
+            .tempdir()
+            .expect("a temporary directory");
         // The server runs as another user.
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("set up temporary directory");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755))
+            .expect("set up temporary directory");
         let settings = settings.iter().map(ToString::to_string).collect();
-        let server = Self { dir, bin, port, settings, child: Mutex::default() };
+        let server = Self {
+            dir,
+            bin,
+            port,
+            settings,
+            child: Mutex::default(),
+        };
         for folder in [server.data_dir(), server.socket_dir()] {
             fs::create_dir(&folder).expect("set up temporary directory");
             server.chown_to_server_user(&folder);
         }
         let mut initdb = server.command_as_server_user(&server.bin.join("initdb"));
-        initdb.args(["--no-sync", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8", "--username", USER]);
+        initdb.args([
+            "--no-sync",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--locale=C.UTF-8",
+            "--username",
+            USER,
+        ]);
         initdb.arg("-D").arg(server.data_dir());
         let output = initdb.output().expect("initdb runs");
         assert!(output.status.success(), "{output:?}");
@@ -69,28 +87,63 @@ impl Postgres {
     pub fn launch(&self) {
         let mut serve = self.command_as_server_user(Path::new("sh"));
         serve.args(["-c", r#""$@" & cat >/dev/null; kill -QUIT $!; wait"#, "sh"]);
-        serve.arg(self.bin.join("postgres")).arg("-D").arg(self.data_dir());
+        serve
+            .arg(self.bin.join("postgres"))
+            .arg("-D")
+            .arg(self.data_dir());
         let sockets = format!("unix_socket_directories={}", self.socket_dir().display());
         let port = format!("port={}", self.port);
-        let fixed = ["fsync=off", "max_connections=300", "listen_addresses=", &sockets, &port];
-        for setting in fixed.into_iter().chain(self.settings.iter().map(String::as_str)) {
+        let fixed = [
+            "fsync=off",
+            "max_connections=300",
+            "listen_addresses=",
+            &sockets,
+            &port,
+        ];
+        for setting in fixed
+            .into_iter()
+            .chain(self.settings.iter().map(String::as_str))
+        {
             serve.args(["-c", setting]);
         }
-        let log = File::options().create(true).append(true).open(self.dir.path().join("log"));
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"));
         let log = log.expect("a log can be written");
-        serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
+        serve
+            .stdin(Stdio::piped())
+            .stdout(log.try_clone().expect("a file handle"))
+            .stderr(log);
         let child = serve.spawn().expect("postgres starts");
         *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
         eventually("PostgreSQL is ready", START_TIMEOUT, || {
             let mut pg_isready = Command::new(self.bin.join("pg_isready"));
-            pg_isready.args(["-q", "-U", USER, "-d", "postgres", "-p", &self.port.to_string(), "-h"]);
-            pg_isready.arg(self.socket_dir()).status().ok().filter(|status| status.success())
+            pg_isready.args([
+                "-q",
+                "-U",
+                USER,
+                "-d",
+                "postgres",
+                "-p",
+                &self.port.to_string(),
+                "-h",
+            ]);
+            pg_isready
+                .arg(self.socket_dir())
+                .status()
+                .ok()
+                .filter(|status| status.success())
         });
     }
 
     /// Stops the server immediately, closing all connections.
     pub fn stop(&self) {
-        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let child = self
+            .child
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         if let Some(mut child) = child {
             drop(child.stdin.take());
             let _ = child.wait();
@@ -109,8 +162,20 @@ impl Postgres {
     /// Makes a standby that stops replicating at this point. See [`Self::fail_over`].
     pub fn create_lagging_replica(&self) {
         let mut backup = Command::new(self.bin.join("pg_basebackup"));
-        backup.args(["--checkpoint=fast", "--no-sync", "-U", USER, "-p", &self.port.to_string(), "-h"]);
-        let output = backup.arg(self.socket_dir()).arg("-D").arg(self.replica_dir()).output();
+        backup.args([
+            "--checkpoint=fast",
+            "--no-sync",
+            "-U",
+            USER,
+            "-p",
+            &self.port.to_string(),
+            "-h",
+        ]);
+        let output = backup
+            .arg(self.socket_dir())
+            .arg("-D")
+            .arg(self.replica_dir())
+            .output();
         let output = output.expect("pg_basebackup runs");
         assert!(output.status.success(), "{output:?}");
         self.chown_to_server_user(&self.replica_dir());
@@ -146,7 +211,8 @@ impl Postgres {
         for (name, text) in files {
             let path = self.data_dir().join(name);
             fs::write(&path, text).expect("write temporary file");
-            fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("write temporary file");
+            fs::set_permissions(&path, Permissions::from_mode(0o600))
+                .expect("write temporary file");
             self.chown_to_server_user(&path);
         }
         self.sql("ALTER SYSTEM SET ssl = on");
@@ -156,14 +222,32 @@ impl Postgres {
     /// Runs one statement as the administrator.
     pub fn sql(&self, statement: &str) {
         let mut psql = Command::new(self.bin.join("psql"));
-        psql.args(["-q", "-X", "-U", USER, "-p", &self.port.to_string(), "-c", statement, "-h"]);
-        let output = psql.arg(self.socket_dir()).arg("postgres").output().expect("psql runs");
+        psql.args([
+            "-q",
+            "-X",
+            "-U",
+            USER,
+            "-p",
+            &self.port.to_string(),
+            "-c",
+            statement,
+            "-h",
+        ]);
+        let output = psql
+            .arg(self.socket_dir())
+            .arg("postgres")
+            .output()
+            .expect("psql runs");
         assert!(output.status.success(), "{statement}: {output:?}");
     }
 
     /// Returns a URL that connects to `database` over the Unix socket.
     pub fn url(&self, database: &str) -> String {
-        format!("postgres://{USER}@localhost:{}/{database}?host={}", self.port, self.socket_dir().display())
+        format!(
+            "postgres://{USER}@localhost:{}/{database}?host={}",
+            self.port,
+            self.socket_dir().display()
+        )
     }
 
     /// Returns the path of a bundled tool, such as `psql`.
@@ -188,7 +272,10 @@ impl Postgres {
     /// Makes the server's user the owner of a file or directory.
     pub fn chown_to_server_user(&self, path: &Path) {
         if is_root() {
-            let status = Command::new("chown").args(["-R", "postgres:"]).arg(path).status();
+            let status = Command::new("chown")
+                .args(["-R", "postgres:"])
+                .arg(path)
+                .status();
             assert!(status.expect("chown runs").success());
         }
     }
@@ -207,7 +294,9 @@ impl Postgres {
             return Command::new(program);
         }
         let mut command = Command::new("setpriv");
-        command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
+        command
+            .args(["--reuid=postgres", "--regid=postgres", "--clear-groups"])
+            .arg(program);
         command.current_dir(self.dir.path());
         command
     }

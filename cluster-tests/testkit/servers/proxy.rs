@@ -29,8 +29,7 @@ pub const HOST_BEHIND_SQUID: &str = "service.warren.test";
 
 /// Hashes of [`PASSWORD`], for squid's helper and for a system account.
 const PASSWORD_APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
-const PASSWORD_SHA512: &str =
-    "$6$warren00$XKt7nvRrQCI6UMpgvizc04kDXvjcO.7hlXKXwiq9x93AZw/utMc7uKOMsZxhRz3kIER7VD1QTVC8SHPoJ35eA/";
+const PASSWORD_SHA512: &str = "$6$warren00$XKt7nvRrQCI6UMpgvizc04kDXvjcO.7hlXKXwiq9x93AZw/utMc7uKOMsZxhRz3kIER7VD1QTVC8SHPoJ35eA/";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,13 +66,22 @@ impl Proxy {
     /// Starts a proxy and waits until it listens. Panics if it is not installed.
     pub fn start(kind: ProxyKind) -> Self {
         requirements::require(kind.requirements());
-        let dir = tempfile::Builder::new().prefix("warren-proxy-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("warren-proxy-")
+            .tempdir()
+            .expect("a temporary directory");
         // Squid and dante switch to users of their own.
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("set up temporary directory");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o777))
+            .expect("set up temporary directory");
         let address = crate::ports::reserve();
         let child = launch(kind, address, dir.path())
             .unwrap_or_else(|| panic!("{kind:?} does not start:\n{}", read_logs(dir.path())));
-        Self { kind, address, child, dir }
+        Self {
+            kind,
+            address,
+            child,
+            dir,
+        }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -106,9 +114,11 @@ impl Proxy {
     /// Starts the proxy again at the same address.
     pub fn restart(&mut self) {
         self.kill();
-        let started = eventually(&format!("{:?} has its port again", self.kind), START_TIMEOUT, || {
-            launch(self.kind, self.address, self.dir.path())
-        });
+        let started = eventually(
+            &format!("{:?} has its port again", self.kind),
+            START_TIMEOUT,
+            || launch(self.kind, self.address, self.dir.path()),
+        );
         self.child = started.0;
     }
 
@@ -138,7 +148,11 @@ fn launch(kind: ProxyKind, address: SocketAddr, dir: &Path) -> Option<Child> {
         ProxyKind::Tinyproxy => tinyproxy_command(address, dir),
         ProxyKind::Dante => dante_command(address, dir),
     };
-    let output = File::options().create(true).append(true).open(dir.join("said")).expect("a log");
+    let output = File::options()
+        .create(true)
+        .append(true)
+        .open(dir.join("said"))
+        .expect("a log");
     command
         .process_group(0)
         .stdin(Stdio::null())
@@ -148,7 +162,11 @@ fn launch(kind: ProxyKind, address: SocketAddr, dir: &Path) -> Option<Child> {
         panic!("{kind:?} does not start, install squid, tinyproxy and dante-server: {error}")
     });
     let (listens, _) = eventually(&format!("{kind:?} listens or ends"), START_TIMEOUT, || {
-        if child.try_wait().expect("a child can be waited for").is_some() {
+        if child
+            .try_wait()
+            .expect("a child can be waited for")
+            .is_some()
+        {
             return Some(false);
         }
         TcpStream::connect(address).is_ok().then_some(true)
@@ -188,15 +206,21 @@ fn squid_command(address: SocketAddr, dir: &Path) -> Command {
         write_file(dir, "hosts", &format!("127.0.0.1 {HOST_BEHIND_SQUID}\n")).display(),
     );
     let mut command = Command::new("squid");
-    command.arg("-N").arg("-f").arg(write_file(dir, "squid.conf", &config));
+    command
+        .arg("-N")
+        .arg("-f")
+        .arg(write_file(dir, "squid.conf", &config));
     command
 }
 
 /// The helper's path on Debian or Fedora.
 fn squid_auth_helper() -> PathBuf {
-    let paths = ["/usr/lib/squid", "/usr/lib64/squid"].map(|path| Path::new(path).join("basic_ncsa_auth"));
+    let paths =
+        ["/usr/lib/squid", "/usr/lib64/squid"].map(|path| Path::new(path).join("basic_ncsa_auth"));
     let found = paths.iter().find(|path| path.exists());
-    found.unwrap_or_else(|| panic!("squid's basic_ncsa_auth is not installed, looked for {paths:?}")).clone()
+    found
+        .unwrap_or_else(|| panic!("squid's basic_ncsa_auth is not installed, looked for {paths:?}"))
+        .clone()
 }
 
 fn tinyproxy_command(address: SocketAddr, dir: &Path) -> Command {
@@ -207,7 +231,10 @@ fn tinyproxy_command(address: SocketAddr, dir: &Path) -> Command {
         dir.join("log").display(),
     );
     let mut command = Command::new("tinyproxy");
-    command.arg("-d").arg("-c").arg(write_file(dir, "tinyproxy.conf", &config));
+    command
+        .arg("-d")
+        .arg("-c")
+        .arg(write_file(dir, "tinyproxy.conf", &config));
     command
 }
 
@@ -217,7 +244,11 @@ fn dante_command(address: SocketAddr, dir: &Path) -> Command {
         "root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n{USER}:x:64999:65534::/:/bin/false\n"
     );
     write_file(dir, "passwd", &passwd);
-    write_file(dir, "shadow", &format!("{USER}:{PASSWORD_SHA512}:19000:0:99999:7:::\n"));
+    write_file(
+        dir,
+        "shadow",
+        &format!("{USER}:{PASSWORD_SHA512}:19000:0:99999:7:::\n"),
+    );
     let config = format!(
         "logoutput: {}\n\
          internal: {} port = {}\n\
@@ -233,10 +264,11 @@ fn dante_command(address: SocketAddr, dir: &Path) -> Command {
         address.port(),
     );
     write_file(dir, "danted.conf", &config);
-    let script =
-        "mount --bind passwd /etc/passwd && mount --bind shadow /etc/shadow && exec danted -f danted.conf";
+    let script = "mount --bind passwd /etc/passwd && mount --bind shadow /etc/shadow && exec danted -f danted.conf";
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", script]).current_dir(dir);
+    command
+        .args(["--mount", "sh", "-c", script])
+        .current_dir(dir);
     command
 }
 

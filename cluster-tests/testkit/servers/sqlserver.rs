@@ -80,11 +80,17 @@ impl SqlServer {
         let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).expect("a key");
         let chain = vec![certified.cert.der().clone()];
         let tls12 = ServerConfig::builder_with_protocol_versions(&[&TLS12]).with_no_client_auth();
-        let tls12 = tls12.with_single_cert(chain.clone(), key.clone_key()).expect("certificate matches key");
+        let tls12 = tls12
+            .with_single_cert(chain.clone(), key.clone_key())
+            .expect("certificate matches key");
         let tls = ServerConfig::builder().with_no_client_auth();
-        let mut tls = tls.with_single_cert(chain, key).expect("certificate matches key");
+        let mut tls = tls
+            .with_single_cert(chain, key)
+            .expect("certificate matches key");
         tls.alpn_protocols = vec![b"tds/8.0".to_vec()];
-        let listen = options.listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
+        let listen = options
+            .listen
+            .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
         let listener = TcpListener::bind(listen).expect("a free port");
         let inner = Arc::new(ServerInner {
             options,
@@ -96,7 +102,10 @@ impl SqlServer {
             logins: Mutex::default(),
             protocol_errors: Mutex::default(),
         });
-        let server = Self { address: listener.local_addr().expect("an address"), inner: inner.clone() };
+        let server = Self {
+            address: listener.local_addr().expect("an address"),
+            inner: inner.clone(),
+        };
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let inner = inner.clone();

@@ -20,14 +20,20 @@ enum TemplatePart {
 pub(crate) struct DoubledBraces(pub(crate) String);
 
 impl ArgumentTemplate {
-    pub(crate) fn parse(argument: &str, is_declared: impl Fn(&str) -> bool) -> Result<Self, DoubledBraces> {
+    pub(crate) fn parse(
+        argument: &str,
+        is_declared: impl Fn(&str) -> bool,
+    ) -> Result<Self, DoubledBraces> {
         let mut parts = Vec::new();
         let mut text = String::new();
         let mut rest = argument;
         while let Some((before, after)) = rest.split_once('{') {
             text.push_str(before);
             rest = after;
-            match after.split_once('}').filter(|(name, _)| is_declared(name.trim_start_matches('!'))) {
+            match after
+                .split_once('}')
+                .filter(|(name, _)| is_declared(name.trim_start_matches('!')))
+            {
                 None => text.push('{'),
                 Some((name, _)) if name.starts_with('!') => {
                     text.push('{');
@@ -87,7 +93,10 @@ mod tests {
         for (argument, expected) in [
             (r#"{"a":{"path":"{f}"}}"#, r#"{"a":{"path":"V"}}"#),
             (r#"{"a":{"n":{f}}}"#, r#"{"a":{"n":V}}"#),
-            ("{print $1} ${HOME} {} {{.Name}} {!x} {f", "{print $1} ${HOME} {} {{.Name}} {!x} {f"),
+            (
+                "{print $1} ${HOME} {} {{.Name}} {!x} {f",
+                "{print $1} ${HOME} {} {{.Name}} {!x} {f",
+            ),
             ("{!f} {!!f} {{!f}} {f}{f}", "{f} {!f} {{f}} VV"),
         ] {
             assert_eq!(fill(argument, "V").unwrap(), expected);

@@ -22,7 +22,9 @@ pub(crate) struct CallQueues(Arc<Mutex<BTreeMap<String, watch::Sender<CallQueue>
 /// A call was not started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum QueueError {
-    #[error("the command's concurrency limit ({0}) has been reached and its queue is full; try again later")]
+    #[error(
+        "the command's concurrency limit ({0}) has been reached and its queue is full; try again later"
+    )]
     Full(usize),
     #[error("the command was not started within its queue timeout ({}); try again later", format_duration(*.0))]
     Timeout(Duration),
@@ -60,19 +62,35 @@ pub struct ExternalCalls {
 
 impl ExternalCalls {
     pub(crate) const fn new(queues: CallQueues) -> Self {
-        Self { queues, permits: BTreeMap::new() }
+        Self {
+            queues,
+            permits: BTreeMap::new(),
+        }
     }
 
     /// Takes the other process's [`Executor::count_calls`](crate::Executor::count_calls).
     pub fn update(&mut self, counts: BTreeMap<String, usize>) {
-        self.permits.retain(|command, _| counts.contains_key(command));
+        self.permits
+            .retain(|command, _| counts.contains_key(command));
         for (command, count) in counts {
-            let queue = self.queues.0.lock().entry(command.clone()).or_default().clone();
-            self.permits.entry(command).or_default().resize_with(count, || {
-                let mut ticket = 0;
-                queue.send_modify(|queue| ticket = queue.append());
-                CallPermit { queue: queue.clone(), ticket }
-            });
+            let queue = self
+                .queues
+                .0
+                .lock()
+                .entry(command.clone())
+                .or_default()
+                .clone();
+            self.permits
+                .entry(command)
+                .or_default()
+                .resize_with(count, || {
+                    let mut ticket = 0;
+                    queue.send_modify(|queue| ticket = queue.append());
+                    CallPermit {
+                        queue: queue.clone(),
+                        ticket,
+                    }
+                });
         }
     }
 }
@@ -81,7 +99,9 @@ impl CallQueues {
     /// Returns the number of running and waiting calls of each command that has any.
     pub(crate) fn count_calls(&self) -> BTreeMap<String, usize> {
         let queues = self.0.lock();
-        let counts = queues.iter().map(|(command, queue)| (command.clone(), queue.borrow().tickets.len()));
+        let counts = queues
+            .iter()
+            .map(|(command, queue)| (command.clone(), queue.borrow().tickets.len()));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
@@ -91,7 +111,12 @@ impl CallQueues {
         command: &str,
         limits: &CommandLimits,
     ) -> Result<CallPermit, QueueError> {
-        let CommandLimits { max_concurrency, max_queued, queue_timeout, .. } = *limits;
+        let CommandLimits {
+            max_concurrency,
+            max_queued,
+            queue_timeout,
+            ..
+        } = *limits;
         let queue = self.0.lock().entry(command.to_owned()).or_default().clone();
         let mut ticket = None;
         queue.send_if_modified(|queue| {
@@ -110,9 +135,15 @@ impl CallQueues {
             return Ok(permit);
         }
         let mut wait = WaitReport::new(command);
-        let is_started = timeout(queue_timeout, changes.wait_for(may_run)).await.is_ok();
+        let is_started = timeout(queue_timeout, changes.wait_for(may_run))
+            .await
+            .is_ok();
         wait.finish(if is_started { "started" } else { "timeout" });
-        if is_started { Ok(permit) } else { Err(QueueError::Timeout(queue_timeout)) }
+        if is_started {
+            Ok(permit)
+        } else {
+            Err(QueueError::Timeout(queue_timeout))
+        }
     }
 }
 
@@ -135,14 +166,18 @@ impl CallQueue {
 
 impl Drop for CallPermit {
     fn drop(&mut self) {
-        self.queue.send_modify(|queue| queue.tickets.retain(|ticket| *ticket != self.ticket));
+        self.queue
+            .send_modify(|queue| queue.tickets.retain(|ticket| *ticket != self.ticket));
     }
 }
 
 impl<'a> WaitReport<'a> {
     fn new(command: &'a str) -> Self {
         gauge!(COMMAND_QUEUE_LENGTH, "command" => command.to_owned()).increment(1);
-        Self { command, result: "canceled" }
+        Self {
+            command,
+            result: "canceled",
+        }
     }
 
     fn finish(&mut self, result: &'static str) {
@@ -158,9 +193,14 @@ impl Drop for WaitReport<'_> {
 }
 
 fn report(command: &str, result: &'static str) {
-    counter!(COMMAND_QUEUE_CALLS_TOTAL, "command" => command.to_owned(), "result" => result).increment(1);
+    counter!(COMMAND_QUEUE_CALLS_TOTAL, "command" => command.to_owned(), "result" => result)
+        .increment(1);
     if result != "started" {
-        tracing::info!(command, result, "command not started, concurrency limit reached");
+        tracing::info!(
+            command,
+            result,
+            "command not started, concurrency limit reached"
+        );
     }
 }
 
@@ -173,12 +213,27 @@ mod tests {
     #[tokio::test]
     async fn calls_run_in_order_of_arrival_and_leave_when_dropped() {
         let queues = CallQueues::default();
-        let limits = CommandLimits { max_concurrency: 1, max_queued: 3, ..CommandLimits::default() };
+        let limits = CommandLimits {
+            max_concurrency: 1,
+            max_queued: 3,
+            ..CommandLimits::default()
+        };
         let running = queues.acquire("a", &limits).await.unwrap();
-        let [mut first, mut gone, mut last] = [(); 3].map(|()| queues.acquire("a", &limits).boxed());
-        assert!([&mut first, &mut gone, &mut last].into_iter().all(|call| call.now_or_never().is_none()));
-        assert_eq!(queues.acquire("a", &limits).await.unwrap_err(), QueueError::Full(1));
-        assert!(queues.acquire("b", &limits).await.is_ok(), "each command has its own queue");
+        let [mut first, mut gone, mut last] =
+            [(); 3].map(|()| queues.acquire("a", &limits).boxed());
+        assert!(
+            [&mut first, &mut gone, &mut last]
+                .into_iter()
+                .all(|call| call.now_or_never().is_none())
+        );
+        assert_eq!(
+            queues.acquire("a", &limits).await.unwrap_err(),
+            QueueError::Full(1)
+        );
+        assert!(
+            queues.acquire("b", &limits).await.is_ok(),
+            "each command has its own queue"
+        );
 
         drop((running, gone));
         assert!((&mut last).now_or_never().is_none());
@@ -192,11 +247,18 @@ mod tests {
     async fn call_that_times_out_frees_its_place() {
         let queues = CallQueues::default();
         let queue_timeout = Duration::from_millis(1);
-        let limits =
-            CommandLimits { max_concurrency: 1, max_queued: 1, queue_timeout, ..CommandLimits::default() };
+        let limits = CommandLimits {
+            max_concurrency: 1,
+            max_queued: 1,
+            queue_timeout,
+            ..CommandLimits::default()
+        };
         let _running = queues.acquire("a", &limits).await.unwrap();
         for _ in 0..2 {
-            assert_eq!(queues.acquire("a", &limits).await.unwrap_err(), QueueError::Timeout(queue_timeout));
+            assert_eq!(
+                queues.acquire("a", &limits).await.unwrap_err(),
+                QueueError::Timeout(queue_timeout)
+            );
         }
     }
 }

@@ -47,7 +47,10 @@ pub struct CommandArgument {
 
 impl From<&str> for CommandArgument {
     fn from(value: &str) -> Self {
-        Self { value: value.to_owned(), condition: None }
+        Self {
+            value: value.to_owned(),
+            condition: None,
+        }
     }
 }
 
@@ -114,7 +117,9 @@ pub enum CommandSpecError {
     UndefinedParameter(String),
     #[error("parameter `{0}` is not used in any argument")]
     UnusedParameter(String),
-    #[error("parameter `{0}` cannot be used in an argument: persistent commands receive parameters on stdin")]
+    #[error(
+        "parameter `{0}` cannot be used in an argument: persistent commands receive parameters on stdin"
+    )]
     PlaceholderInPersistent(String),
     #[error(
         "option `{0}` would consume the next argument if its parameter were empty; pass the value as a separate \
@@ -167,12 +172,16 @@ impl CommandSpec {
             return Err(CommandSpecError::Nul);
         }
         let is_declared = |name: &str| parameters.contains_key(name);
-        let conditions: Vec<_> = argv.iter().filter_map(|argument| argument.condition.as_deref()).collect();
+        let conditions: Vec<_> = argv
+            .iter()
+            .filter_map(|argument| argument.condition.as_deref())
+            .collect();
         if let Some(name) = conditions.iter().find(|name| !is_declared(name)) {
             return Err(CommandSpecError::UndefinedParameter((*name).to_owned()));
         }
-        let templates =
-            argv[1..].iter().map(|argument| ArgumentTemplate::parse(&argument.value, is_declared));
+        let templates = argv[1..]
+            .iter()
+            .map(|argument| ArgumentTemplate::parse(&argument.value, is_declared));
         let templates = templates
             .collect::<Result<Vec<_>, _>>()
             .map_err(|DoubledBraces(name)| CommandSpecError::DoubledBraces(name))?;
@@ -185,19 +194,26 @@ impl CommandSpec {
                 cause: cause.to_string(),
             })?;
             let is_used = conditions.contains(&name.as_str())
-                || templates.iter().flat_map(ArgumentTemplate::placeholders).any(|used| used == name);
+                || templates
+                    .iter()
+                    .flat_map(ArgumentTemplate::placeholders)
+                    .any(|used| used == name);
             match (is_used, persistent) {
                 (false, false) => return Err(CommandSpecError::UnusedParameter(name.clone())),
-                (true, true) => return Err(CommandSpecError::PlaceholderInPersistent(name.clone())),
+                (true, true) => {
+                    return Err(CommandSpecError::PlaceholderInPersistent(name.clone()));
+                }
                 _ => {}
             }
         }
         // An empty value turns `-o{file}` into `-o`, which takes the next argument as its value.
-        for (CommandArgument { value, condition }, template) in argv[1..].iter().zip(&templates).rev().skip(1)
+        for (CommandArgument { value, condition }, template) in
+            argv[1..].iter().zip(&templates).rev().skip(1)
         {
             let is_attached = value.starts_with('-') && !value.contains('=');
-            let can_be_empty =
-                |name: &str| condition.as_deref() != Some(name) && matches_pattern(&parameters[name], "");
+            let can_be_empty = |name: &str| {
+                condition.as_deref() != Some(name) && matches_pattern(&parameters[name], "")
+            };
             if is_attached
                 && template.placeholders().next().is_some()
                 && template.placeholders().all(can_be_empty)
@@ -205,7 +221,14 @@ impl CommandSpec {
                 return Err(CommandSpecError::OptionalOptionValue(value.clone()));
             }
         }
-        Ok(Self { argv, templates, description, parameters, persistent, limits: CommandLimits::default() })
+        Ok(Self {
+            argv,
+            templates,
+            description,
+            parameters,
+            persistent,
+            limits: CommandLimits::default(),
+        })
     }
 
     /// Returns the executable and its arguments, with placeholders intact.
@@ -250,10 +273,14 @@ impl CommandSpec {
             let filled = template.fill(values);
             if filled.starts_with('-') && !argument.value.starts_with('-') {
                 let name = template.placeholders().find(|name| !is_empty(name));
-                let name = name.or_else(|| template.placeholders().next()).unwrap_or_default();
+                let name = name
+                    .or_else(|| template.placeholders().next())
+                    .unwrap_or_default();
                 return Err(ParameterError::LooksLikeOption(name.to_owned()));
             }
-            let has_value = template.placeholders().any(|name| values.contains_key(name));
+            let has_value = template
+                .placeholders()
+                .any(|name| values.contains_key(name));
             if has_value || !filled.is_empty() || argument.value.is_empty() {
                 length = arguments.len() + 1;
             }
@@ -270,7 +297,10 @@ impl CommandSpec {
     /// # Errors
     ///
     /// Fails if a value is missing or unknown, or does not match its pattern.
-    pub(crate) fn validate_parameters(&self, json: &str) -> Result<BTreeMap<String, String>, ParameterError> {
+    pub(crate) fn validate_parameters(
+        &self,
+        json: &str,
+    ) -> Result<BTreeMap<String, String>, ParameterError> {
         let not_an_object = |_| ParameterError::NotAnObject(self.describe_parameters());
         let fields: Option<BTreeMap<String, &RawValue>> =
             serde_json::from_str(json).map_err(not_an_object)?;
@@ -292,9 +322,15 @@ impl CommandSpec {
     /// Returns the JSON Schema of the parameters.
     pub(crate) fn parameter_schema(&self) -> Value {
         let property = |(name, pattern): (&String, &String)| {
-            (name.clone(), json!({ "type": "string", "pattern": format!("^(?:{pattern})$") }))
+            (
+                name.clone(),
+                json!({ "type": "string", "pattern": format!("^(?:{pattern})$") }),
+            )
         };
-        let required = self.parameters.iter().filter(|(_, pattern)| !matches_pattern(pattern, ""));
+        let required = self
+            .parameters
+            .iter()
+            .filter(|(_, pattern)| !matches_pattern(pattern, ""));
         let required: Vec<_> = required.map(|(name, _)| name).collect();
         json!({
             "type": "object",
@@ -305,8 +341,16 @@ impl CommandSpec {
     }
 
     fn describe_parameters(&self) -> String {
-        let names: Vec<_> = self.parameters.keys().map(|name| format!("`{name}`")).collect();
-        if names.is_empty() { "no fields".to_owned() } else { names.join(", ") }
+        let names: Vec<_> = self
+            .parameters
+            .keys()
+            .map(|name| format!("`{name}`"))
+            .collect();
+        if names.is_empty() {
+            "no fields".to_owned()
+        } else {
+            names.join(", ")
+        }
     }
 }
 
@@ -321,7 +365,10 @@ fn validate_value(name: &str, pattern: &str, value: Option<&str>) -> Result<(), 
             Err(ParameterError::Unrepresentable(name.to_owned()))
         }
         _ if matches_pattern(pattern, value.unwrap_or_default()) => Ok(()),
-        Some(_) => Err(ParameterError::Mismatch { name: name.to_owned(), pattern: pattern.to_owned() }),
+        Some(_) => Err(ParameterError::Mismatch {
+            name: name.to_owned(),
+            pattern: pattern.to_owned(),
+        }),
         None => Err(ParameterError::Missing(name.to_owned())),
     }
 }
@@ -346,32 +393,63 @@ mod tests {
         command.build_arguments(&command.validate_parameters(&json.to_string())?)
     }
 
-    fn command(argv: &[&str], parameters: &[(&str, &str)]) -> Result<CommandSpec, CommandSpecError> {
+    fn command(
+        argv: &[&str],
+        parameters: &[(&str, &str)],
+    ) -> Result<CommandSpec, CommandSpecError> {
         let owned = |(name, pattern): &(&str, &str)| ((*name).to_owned(), (*pattern).to_owned());
-        let argv = argv.iter().map(|word| CommandArgument::from(*word)).collect();
-        CommandSpec::new(argv, String::new(), parameters.iter().map(owned).collect(), false)
+        let argv = argv
+            .iter()
+            .map(|word| CommandArgument::from(*word))
+            .collect();
+        CommandSpec::new(
+            argv,
+            String::new(),
+            parameters.iter().map(owned).collect(),
+            false,
+        )
     }
 
     #[test]
     fn values_are_validated_and_substituted_literally() {
         let reindex = command(
-            &["/bin/reindex", "--table={table}", "{mode}", "a{table}b{mode}"],
+            &[
+                "/bin/reindex",
+                "--table={table}",
+                "{mode}",
+                "a{table}b{mode}",
+            ],
             &[("table", "[a-z{} ;$]+"), ("mode", "(fast|full)?")],
         )
         .unwrap();
         let arguments = |values: Value| call(&reindex, &values).map_err(|error| error.to_string());
-        assert_eq!(arguments(json!({ "table": "x" })).unwrap(), ["--table=x", "", "axb"]);
+        assert_eq!(
+            arguments(json!({ "table": "x" })).unwrap(),
+            ["--table=x", "", "axb"]
+        );
         let hostile = json!({ "table": "{mode}; $x", "mode": "fast" });
-        assert_eq!(arguments(hostile).unwrap(), ["--table={mode}; $x", "fast", "a{mode}; $xbfast"]);
+        assert_eq!(
+            arguments(hostile).unwrap(),
+            ["--table={mode}; $x", "fast", "a{mode}; $xbfast"]
+        );
         for (values, expected) in [
             (json!({}), "missing parameter `table`"),
             (json!({ "table": "A" }), "`table` must match"),
             (json!({ "table": "x\n" }), "`table` must match"),
-            (json!({ "table": "x", "mode": "fastest" }), "`mode` must match"),
-            (json!({ "table": "x", "run": "/bin/sh" }), "unknown parameter `run`"),
+            (
+                json!({ "table": "x", "mode": "fastest" }),
+                "`mode` must match",
+            ),
+            (
+                json!({ "table": "x", "run": "/bin/sh" }),
+                "unknown parameter `run`",
+            ),
             (json!(["x"]), "expected a JSON object with `mode`, `table`"),
         ] {
-            assert!(arguments(values.clone()).unwrap_err().contains(expected), "{values}");
+            assert!(
+                arguments(values.clone()).unwrap_err().contains(expected),
+                "{values}"
+            );
         }
     }
 
@@ -379,20 +457,33 @@ mod tests {
     fn empty_parameters_do_not_shift_later_arguments() {
         let optional = [("a", ".*"), ("b", ".*")];
         let copy = command(&["/bin/copy", "--mode", "{a}", "{b}"], &optional).unwrap();
-        assert_eq!(call(&copy, &json!({ "b": "x" })).unwrap(), ["--mode", "", "x"]);
+        assert_eq!(
+            call(&copy, &json!({ "b": "x" })).unwrap(),
+            ["--mode", "", "x"]
+        );
         assert_eq!(call(&copy, &json!({ "a": "x" })).unwrap(), ["--mode", "x"]);
         assert_eq!(call(&copy, &json!({})).unwrap(), ["--mode"]);
-        assert_eq!(call(&copy, &json!({ "a": "", "b": null })).unwrap(), ["--mode", ""]);
+        assert_eq!(
+            call(&copy, &json!({ "a": "", "b": null })).unwrap(),
+            ["--mode", ""]
+        );
 
         let attached = command(&["/bin/copy", "-o{a}", "{b}"], &optional);
-        assert_eq!(attached, Err(CommandSpecError::OptionalOptionValue("-o{a}".into())));
+        assert_eq!(
+            attached,
+            Err(CommandSpecError::OptionalOptionValue("-o{a}".into()))
+        );
         assert!(command(&["/bin/copy", "{b}", "-o{a}"], &optional).is_ok());
         assert!(command(&["/bin/copy", "-o{a}", "x"], &[("a", ".+")]).is_ok());
     }
 
     #[test]
     fn value_cannot_become_an_option() {
-        let list = command(&["/bin/ls", "{folder}", "--sort={folder}"], &[("folder", ".*")]).unwrap();
+        let list = command(
+            &["/bin/ls", "{folder}", "--sort={folder}"],
+            &[("folder", ".*")],
+        )
+        .unwrap();
         assert_eq!(
             call(&list, &json!({ "folder": "-R" })),
             Err(ParameterError::LooksLikeOption("folder".into()))
@@ -403,13 +494,21 @@ mod tests {
 
     #[test]
     fn invalid_command_definition_is_rejected() {
-        assert_eq!(command(&["reindex"], &[]), Err(CommandSpecError::InvalidExecutable));
+        assert_eq!(
+            command(&["reindex"], &[]),
+            Err(CommandSpecError::InvalidExecutable)
+        );
         assert_eq!(command(&["/bin/a", "\0"], &[]), Err(CommandSpecError::Nul));
         assert_eq!(
-            command(&["/bin/a", "{{x}}"], &[("x", ".")]).unwrap_err().to_string(),
+            command(&["/bin/a", "{{x}}"], &[("x", ".")])
+                .unwrap_err()
+                .to_string(),
             "`{{x}}` is ambiguous; write `{x}` for the parameter's value, or `{!x}` for the text `{x}`"
         );
-        assert_eq!(command(&["/bin/a"], &[("x", ".")]), Err(CommandSpecError::UnusedParameter("x".into())));
+        assert_eq!(
+            command(&["/bin/a"], &[("x", ".")]),
+            Err(CommandSpecError::UnusedParameter("x".into()))
+        );
         for pattern in ["(", ")|("] {
             assert!(matches!(
                 command(&["/bin/a", "{x}"], &[("x", pattern)]),
@@ -423,22 +522,39 @@ mod tests {
         let command = command(&["/bin/a", "{x}", "{y}"], &[("x", "[0-9]+"), ("y", ".*")]).unwrap();
         let parameter_schema = command.parameter_schema();
         assert_eq!(parameter_schema["required"], json!(["x"]));
-        assert_eq!(parameter_schema["properties"]["x"]["pattern"], "^(?:[0-9]+)$");
+        assert_eq!(
+            parameter_schema["properties"]["x"]["pattern"],
+            "^(?:[0-9]+)$"
+        );
         assert_eq!(call(&command, &json!({ "x": 7 })).unwrap(), ["7"]);
     }
 
     #[test]
     fn conditional_argument_is_passed_only_with_its_parameter() {
         let new = |condition: &str| {
-            let option = CommandArgument { value: "-t{to}".into(), condition: Some(condition.into()) };
+            let option = CommandArgument {
+                value: "-t{to}".into(),
+                condition: Some(condition.into()),
+            };
             let argv = vec!["/bin/a".into(), option, "last".into()];
-            CommandSpec::new(argv, String::new(), [("to".into(), ".*".into())].into(), false)
+            CommandSpec::new(
+                argv,
+                String::new(),
+                [("to".into(), ".*".into())].into(),
+                false,
+            )
         };
         let report = new("to").unwrap();
-        assert_eq!(call(&report, &json!({ "to": "x" })).unwrap(), ["-tx", "last"]);
+        assert_eq!(
+            call(&report, &json!({ "to": "x" })).unwrap(),
+            ["-tx", "last"]
+        );
         assert_eq!(call(&report, &json!({ "to": "" })).unwrap(), ["last"]);
         assert_eq!(call(&report, &Value::Null).unwrap(), ["last"]);
-        assert_eq!(new("from"), Err(CommandSpecError::UndefinedParameter("from".into())));
+        assert_eq!(
+            new("from"),
+            Err(CommandSpecError::UndefinedParameter("from".into()))
+        );
     }
 
     proptest! {

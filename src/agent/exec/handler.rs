@@ -92,9 +92,15 @@ pub(crate) async fn handle_request(
     commands: &CommandSet,
     request: Request<Incoming>,
 ) -> CommandResponse {
-    let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok());
+    let caller = request
+        .headers()
+        .get(CALLER_HEADER)
+        .and_then(|name| name.to_str().ok());
     let caller = caller.unwrap_or_default().to_owned();
-    let wants_stream = request.headers().get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
+    let wants_stream = request
+        .headers()
+        .get(header::ACCEPT)
+        .and_then(|accepted| accepted.to_str().ok());
     let wants_stream = wants_stream.is_some_and(|accepted| accepted.contains(NDJSON));
     let method = request.method().clone();
     let path = request.uri().path().trim_matches('/').to_owned();
@@ -103,7 +109,10 @@ pub(crate) async fn handle_request(
             let payload = commands.iter().map(|(name, command)| {
                 json!({ "name": name, "description": command.description, "parameters": command.parameter_schema() })
             });
-            json_response(StatusCode::OK, &json!({ "commands": payload.collect::<Vec<_>>() }))
+            json_response(
+                StatusCode::OK,
+                &json!({ "commands": payload.collect::<Vec<_>>() }),
+            )
         }
         (Method::POST, path) => {
             let (text, message) = match read_json_body(request).await {
@@ -113,28 +122,49 @@ pub(crate) async fn handle_request(
             if path == MCP_PATH {
                 return handle_mcp(executor, set, commands, &text, &message, &caller).await;
             }
-            let Some((name, command)) =
-                path.parse::<Name>().ok().and_then(|name| commands.get_key_value(&name))
+            let Some((name, command)) = path
+                .parse::<Name>()
+                .ok()
+                .and_then(|name| commands.get_key_value(&name))
             else {
-                return error_response(StatusCode::NOT_FOUND, &format!("command `{path}` not found"));
+                return error_response(
+                    StatusCode::NOT_FOUND,
+                    &format!("command `{path}` not found"),
+                );
             };
-            let call = Call { executor, set, name, command, values: &text, caller: &caller };
+            let call = Call {
+                executor,
+                set,
+                name,
+                command,
+                values: &text,
+                caller: &caller,
+            };
             if command.is_persistent() {
                 let result = call.send_to_worker().await;
                 let header = worker_access_log_header(name, &result);
-                let reply = result.map(|WorkerReply { result, duration_ms }| {
-                    json_text_response(
-                        StatusCode::OK,
-                        format!("{{\"duration_ms\":{duration_ms},\"result\":{result}}}\n"),
-                    )
-                });
+                let reply = result.map(
+                    |WorkerReply {
+                         result,
+                         duration_ms,
+                     }| {
+                        json_text_response(
+                            StatusCode::OK,
+                            format!("{{\"duration_ms\":{duration_ms},\"result\":{result}}}\n"),
+                        )
+                    },
+                );
                 return with_headers(header, reply.unwrap_or_else(CallError::into_response));
             }
             match call.spawn().await {
                 Ok(running) if wants_stream => {
                     let mut response = Response::new(running.into_ndjson_body());
-                    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
-                    response.headers_mut().insert(header::TRAILER, COMMAND_RESULT_HEADER.into());
+                    response
+                        .headers_mut()
+                        .insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
+                    response
+                        .headers_mut()
+                        .insert(header::TRAILER, COMMAND_RESULT_HEADER.into());
                     response
                 }
                 Ok(running) => {
@@ -148,9 +178,15 @@ pub(crate) async fn handle_request(
             }
         }
         (_, path) if path == MCP_PATH || commands.keys().any(|name| name.as_str() == path) => {
-            error_response(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use POST to run a command")
+            error_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method not allowed; use POST to run a command",
+            )
         }
-        _ => error_response(StatusCode::NOT_FOUND, "not found; use GET / to list the available commands"),
+        _ => error_response(
+            StatusCode::NOT_FOUND,
+            "not found; use GET / to list the available commands",
+        ),
     }
 }
 
@@ -165,40 +201,73 @@ async fn handle_mcp(
     let tool = match mcp::handle_message(message, commands) {
         mcp::McpAction::Respond(reply) => {
             let response = json_response(StatusCode::OK, &reply);
-            return if reply.get("error").is_some() { mark_as_error(response) } else { response };
+            return if reply.get("error").is_some() {
+                mark_as_error(response)
+            } else {
+                response
+            };
         }
         mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
         mcp::McpAction::CallTool(tool) => tool,
     };
-    let Some((name, command)) = tool.name.parse::<Name>().ok().and_then(|name| commands.get_key_value(&name))
+    let Some((name, command)) = tool
+        .name
+        .parse::<Name>()
+        .ok()
+        .and_then(|name| commands.get_key_value(&name))
     else {
         return error_response(StatusCode::BAD_REQUEST, "unknown tool");
     };
-    let call = Call { executor, set, name, command, values: mcp::tool_arguments(text), caller };
+    let call = Call {
+        executor,
+        set,
+        name,
+        command,
+        values: mcp::tool_arguments(text),
+        caller,
+    };
     let (result, header) = if command.is_persistent() {
         let result = call.send_to_worker().await;
         let header = worker_access_log_header(name, &result);
-        (result.map(|reply| (json_to_text(&reply.result), false)), header)
+        (
+            result.map(|reply| (json_to_text(&reply.result), false)),
+            header,
+        )
     } else {
         match call.spawn().await {
             Ok(running) => {
                 let output = collect_output(running).await;
                 let is_error = output.termination != Termination::Exited(Some(0));
-                (Ok((output.to_mcp_text(), is_error)), access_log_result_header(name, output.termination))
+                (
+                    Ok((output.to_mcp_text(), is_error)),
+                    access_log_result_header(name, output.termination),
+                )
             }
             Err(error) => (Err(error), access_log_result_header(name, NOT_RUN)),
         }
     };
     // An error that a persistent command reports is its own output.
-    let is_agent_error = !matches!(result, Ok(_) | Err(CallError::Worker(WorkerError::Reported(_))));
+    let is_agent_error = !matches!(
+        result,
+        Ok(_) | Err(CallError::Worker(WorkerError::Reported(_)))
+    );
     let (text, is_error) = result.unwrap_or_else(|error| (error.to_string(), true));
-    let response = with_headers(header, json_response(StatusCode::OK, &tool.response(&text, is_error)));
-    if is_agent_error { mark_as_error(response) } else { response }
+    let response = with_headers(
+        header,
+        json_response(StatusCode::OK, &tool.response(&text, is_error)),
+    );
+    if is_agent_error {
+        mark_as_error(response)
+    } else {
+        response
+    }
 }
 
 /// Makes the gateway add the resource and the session ID to the error in the body, whatever the status.
 fn mark_as_error(mut response: CommandResponse) -> CommandResponse {
-    response.headers_mut().insert(ERROR_HEADER, error_header_value("request failed"));
+    response
+        .headers_mut()
+        .insert(ERROR_HEADER, error_header_value("request failed"));
     response
 }
 
@@ -218,7 +287,9 @@ fn with_headers(headers: HeaderMap, mut reply: CommandResponse) -> CommandRespon
 
 /// Returns the text and the value of a JSON body. An empty body is `null`.
 async fn read_json_body(request: Request<Incoming>) -> Result<(String, Value), CommandResponse> {
-    let collected = Limited::new(request.into_body(), MAX_REQUEST_SIZE).collect().await;
+    let collected = Limited::new(request.into_body(), MAX_REQUEST_SIZE)
+        .collect()
+        .await;
     let body = collected.map_err(|error| match error.is::<LengthLimitError>() {
         true => error_response(
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -227,7 +298,10 @@ async fn read_json_body(request: Request<Incoming>) -> Result<(String, Value), C
         false => error_response(StatusCode::BAD_REQUEST, "failed to read the request body"),
     })?;
     let invalid = |cause: &dyn Display| {
-        error_response(StatusCode::BAD_REQUEST, &format!("invalid JSON in request body: {cause}"))
+        error_response(
+            StatusCode::BAD_REQUEST,
+            &format!("invalid JSON in request body: {cause}"),
+        )
     };
     let text = text_file::decode(body.to_bytes().into()).map_err(|error| invalid(&error))?;
     if text.trim_ascii().is_empty() {
@@ -243,20 +317,41 @@ async fn read_json_body(request: Request<Incoming>) -> Result<(String, Value), C
 impl Call<'_> {
     /// Starts a new process for the call.
     async fn spawn(&self) -> Result<RunningCommand, CallError> {
-        let Self { set, name, command, caller, .. } = *self;
+        let Self {
+            set,
+            name,
+            command,
+            caller,
+            ..
+        } = *self;
         let arguments = command.build_arguments(&command.validate_parameters(self.values)?)?;
         let permit = self.acquire_permit().await?;
         let started_at = Instant::now();
-        let run = Invocation { set: set.clone(), command: name.clone(), caller: caller.to_owned(), permit };
+        let run = Invocation {
+            set: set.clone(),
+            command: name.clone(),
+            caller: caller.to_owned(),
+            permit,
+        };
         let started = spawn_command(command, &arguments, run);
-        let events =
-            started.map_err(|error| CallError::Spawn(format!("{}: {error}", command.executable())))?;
-        Ok(RunningCommand { name: name.clone(), events, started_at })
+        let events = started
+            .map_err(|error| CallError::Spawn(format!("{}: {error}", command.executable())))?;
+        Ok(RunningCommand {
+            name: name.clone(),
+            events,
+            started_at,
+        })
     }
 
     /// Sends the call to a persistent command, and waits for its result.
     async fn send_to_worker(&self) -> Result<WorkerReply, CallError> {
-        let Self { set, name, command, caller, .. } = *self;
+        let Self {
+            set,
+            name,
+            command,
+            caller,
+            ..
+        } = *self;
         let mut parameters = command.validate_parameters(self.values)?;
         for name in command.parameters().keys() {
             parameters.entry(name.clone()).or_default();
@@ -264,14 +359,24 @@ impl Call<'_> {
         let _permit = self.acquire_permit().await?;
         let call = json!({ "command": name, "caller": caller, "parameters": parameters });
         let started_at = Instant::now();
-        let result = self.executor.workers.call(&format!("{set}/{name}"), command, call).await;
+        let result = self
+            .executor
+            .workers
+            .call(&format!("{set}/{name}"), command, call)
+            .await;
         let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms, "command finished");
-        Ok(WorkerReply { result: result?, duration_ms })
+        Ok(WorkerReply {
+            result: result?,
+            duration_ms,
+        })
     }
 
     async fn acquire_permit(&self) -> Result<CallPermit, QueueError> {
-        self.executor.queues.acquire(&format!("{}/{}", self.set, self.name), &self.command.limits).await
+        self.executor
+            .queues
+            .acquire(&format!("{}/{}", self.set, self.name), &self.command.limits)
+            .await
     }
 }
 
@@ -285,14 +390,20 @@ async fn collect_output(mut running: RunningCommand) -> CommandOutput {
             ProcessEvent::Terminated(end) => break end,
         }
     };
-    CommandOutput { termination, stdout, stderr, duration_ms: running.elapsed_ms() }
+    CommandOutput {
+        termination,
+        stdout,
+        stderr,
+        duration_ms: running.elapsed_ms(),
+    }
 }
 
 impl OutputBuffer {
     fn append(&mut self, chunk: &[u8]) {
         let capacity = MAX_BUFFERED_OUTPUT - self.bytes.len();
         self.is_truncated |= chunk.len() > capacity;
-        self.bytes.extend_from_slice(&chunk[..chunk.len().min(capacity)]);
+        self.bytes
+            .extend_from_slice(&chunk[..chunk.len().min(capacity)]);
     }
 
     fn to_text(&self) -> String {
@@ -304,9 +415,9 @@ impl CommandOutput {
     fn into_response(self) -> CommandResponse {
         let status = match self.termination {
             Termination::Exited(Some(0)) => StatusCode::OK,
-            Termination::Exited(_) | Termination::Signaled(_) | Termination::OutputLimitExceeded => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
+            Termination::Exited(_)
+            | Termination::Signaled(_)
+            | Termination::OutputLimitExceeded => StatusCode::INTERNAL_SERVER_ERROR,
             Termination::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         };
         let mut payload = json!({
@@ -326,7 +437,10 @@ impl CommandOutput {
         if !stderr.is_empty() {
             text = format!("{text}\n[stderr]\n{stderr}");
         }
-        if [&self.stdout, &self.stderr].iter().any(|output| str::from_utf8(&output.bytes).is_err()) {
+        if [&self.stdout, &self.stderr]
+            .iter()
+            .any(|output| str::from_utf8(&output.bytes).is_err())
+        {
             text = format!("{text}\n[bytes that are not UTF-8 were replaced]");
         }
         if self.stdout.is_truncated || self.stderr.is_truncated {
@@ -349,7 +463,9 @@ impl CallError {
         };
         let mut response = error_response(status, &self.to_string());
         if status == StatusCode::TOO_MANY_REQUESTS {
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }
@@ -358,17 +474,31 @@ impl CallError {
 fn error_response(status: StatusCode, message: &str) -> CommandResponse {
     let response = json_response(status, &json!({ "error": message }));
     // Status 500 carries a persistent command's own error.
-    if status.is_client_error() { mark_as_error(response) } else { response }
+    if status.is_client_error() {
+        mark_as_error(response)
+    } else {
+        response
+    }
 }
 
 /// Creates a JSON response. `null` produces an empty body.
 fn json_response(status: StatusCode, reply: &Value) -> CommandResponse {
-    json_text_response(status, if reply.is_null() { String::new() } else { format!("{reply}\n") })
+    json_text_response(
+        status,
+        if reply.is_null() {
+            String::new()
+        } else {
+            format!("{reply}\n")
+        },
+    )
 }
 
 fn json_text_response(status: StatusCode, text: String) -> CommandResponse {
     let mut response = Response::new(Full::from(text).boxed_unsync());
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    );
     response
 }

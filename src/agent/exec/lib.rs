@@ -28,7 +28,9 @@ mod worker_pool;
 
 use call_queue::CallQueues;
 pub use call_queue::{COMMAND_QUEUE_CALLS_TOTAL, COMMAND_QUEUE_LENGTH, ExternalCalls};
-pub use command_spec::{CommandArgument, CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
+pub use command_spec::{
+    CommandArgument, CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser,
+};
 pub use unix_user::{UserError, find_user};
 use worker_pool::WorkerPool;
 
@@ -82,18 +84,25 @@ pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
     for (name, command) in commands {
         let program = command.executable();
         if !is_executable(program) {
-            return Err(NotRunnableError::NotExecutable { name: name.clone(), program: program.to_owned() });
+            return Err(NotRunnableError::NotExecutable {
+                name: name.clone(),
+                program: program.to_owned(),
+            });
         }
         if let Some(user) = &command.limits.user {
-            unix_user::check_can_run_as(user)
-                .map_err(|error| NotRunnableError::User { name: name.clone(), error })?;
+            unix_user::check_can_run_as(user).map_err(|error| NotRunnableError::User {
+                name: name.clone(),
+                error,
+            })?;
         }
     }
     Ok(())
 }
 
 fn is_executable(path: &str) -> bool {
-    let Ok(metadata) = std::fs::metadata(path) else { return false };
+    let Ok(metadata) = std::fs::metadata(path) else {
+        return false;
+    };
     #[cfg(unix)]
     if std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o111 == 0 {
         return false;

@@ -12,7 +12,12 @@ use crate::command_spec::CommandSpec;
 
 /// The latest MCP version in which a client opens a session with an `initialize` request.
 const LATEST_SESSION_VERSION: &str = "2025-11-25";
-const SESSION_VERSIONS: [&str; 4] = ["2024-11-05", "2025-03-26", "2025-06-18", LATEST_SESSION_VERSION];
+const SESSION_VERSIONS: [&str; 4] = [
+    "2024-11-05",
+    "2025-03-26",
+    "2025-06-18",
+    LATEST_SESSION_VERSION,
+];
 const STATELESS_VERSION: &str = "2026-07-28";
 /// How long a client may cache the tool list, in milliseconds.
 const TOOL_LIST_TTL_MS: u32 = 60_000;
@@ -39,7 +44,11 @@ pub(crate) struct ToolCall {
 pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandSpec>) -> McpAction {
     let id = message.get("id").cloned().unwrap_or(Value::Null);
     let Some(method) = message.get("method").and_then(Value::as_str) else {
-        return McpAction::Respond(error_response(&id, -32600, "expected a single JSON-RPC request"));
+        return McpAction::Respond(error_response(
+            &id,
+            -32600,
+            "expected a single JSON-RPC request",
+        ));
     };
     if id.is_null() {
         return McpAction::Acknowledge;
@@ -64,18 +73,32 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
         }),
         "ping" => json!({}),
         "tools/list" => {
-            let tools: Vec<_> = commands.iter().map(|(name, command)| describe_tool(name, command)).collect();
+            let tools: Vec<_> = commands
+                .iter()
+                .map(|(name, command)| describe_tool(name, command))
+                .collect();
             json!({ "tools": tools, "resultType": "complete", "ttlMs": TOOL_LIST_TTL_MS, "cacheScope": "private" })
         }
         "tools/call" => {
             let name = parameters["name"].as_str().unwrap_or_default().to_owned();
-            return match name.parse::<Name>().is_ok_and(|name| commands.contains_key(&name)) {
+            return match name
+                .parse::<Name>()
+                .is_ok_and(|name| commands.contains_key(&name))
+            {
                 true => McpAction::CallTool(ToolCall { id, name }),
-                false => McpAction::Respond(error_response(&id, -32602, &format!("unknown tool `{name}`"))),
+                false => McpAction::Respond(error_response(
+                    &id,
+                    -32602,
+                    &format!("unknown tool `{name}`"),
+                )),
             };
         }
         other => {
-            return McpAction::Respond(error_response(&id, -32601, &format!("method `{other}` not found")));
+            return McpAction::Respond(error_response(
+                &id,
+                -32601,
+                &format!("method `{other}` not found"),
+            ));
         }
     };
     McpAction::Respond(json!({ "jsonrpc": "2.0", "id": id, "result": result }))
@@ -84,9 +107,14 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
 /// Returns the `arguments` of the `tools/call` request `json`, as they were written.
 pub(crate) fn tool_arguments(json: &str) -> &str {
     fn field<'a>(json: &'a str, name: &str) -> Option<&'a str> {
-        serde_json::from_str::<BTreeMap<String, &RawValue>>(json).ok()?.remove(name).map(RawValue::get)
+        serde_json::from_str::<BTreeMap<String, &RawValue>>(json)
+            .ok()?
+            .remove(name)
+            .map(RawValue::get)
     }
-    field(json, "params").and_then(|parameters| field(parameters, "arguments")).unwrap_or("null")
+    field(json, "params")
+        .and_then(|parameters| field(parameters, "arguments"))
+        .unwrap_or("null")
 }
 
 impl ToolCall {
@@ -113,9 +141,13 @@ mod tests {
     use super::*;
 
     fn send(method: &str, parameters: Value) -> McpAction {
-        let command =
-            CommandSpec::new(vec!["/bin/true".into()], "Does nothing".into(), BTreeMap::new(), false)
-                .unwrap();
+        let command = CommandSpec::new(
+            vec!["/bin/true".into()],
+            "Does nothing".into(),
+            BTreeMap::new(),
+            false,
+        )
+        .unwrap();
         let commands = BTreeMap::from([("noop".parse().unwrap(), command)]);
         handle_message(
             &json!({ "jsonrpc": "2.0", "id": 7, "method": method, "params": parameters }),
@@ -148,20 +180,31 @@ mod tests {
             json!([STATELESS_VERSION])
         );
         let tool = &call_result("tools/list", json!({}))["tools"][0];
-        assert_eq!((&tool["name"], &tool["description"]), (&"noop".into(), &"Does nothing".into()));
+        assert_eq!(
+            (&tool["name"], &tool["description"]),
+            (&"noop".into(), &"Does nothing".into())
+        );
     }
 
     #[test]
     fn tool_call_response_uses_request_id() {
-        let McpAction::CallTool(call) = send("tools/call", json!({ "name": "noop", "arguments": {} })) else {
+        let McpAction::CallTool(call) =
+            send("tools/call", json!({ "name": "noop", "arguments": {} }))
+        else {
             panic!()
         };
         let response = call.response("done", false);
-        assert_eq!((&response["id"], &response["result"]["content"][0]["text"]), (&7.into(), &"done".into()));
-        for (method, parameters, code) in
-            [("tools/call", json!({ "name": "sh" }), -32602), ("resources/list", json!({}), -32601)]
-        {
-            let McpAction::Respond(response) = send(method, parameters) else { panic!("{method}") };
+        assert_eq!(
+            (&response["id"], &response["result"]["content"][0]["text"]),
+            (&7.into(), &"done".into())
+        );
+        for (method, parameters, code) in [
+            ("tools/call", json!({ "name": "sh" }), -32602),
+            ("resources/list", json!({}), -32601),
+        ] {
+            let McpAction::Respond(response) = send(method, parameters) else {
+                panic!("{method}")
+            };
             assert_eq!(response["error"]["code"], code);
         }
         let action = handle_message(
@@ -169,6 +212,9 @@ mod tests {
             &BTreeMap::new(),
         );
         assert_eq!(action, McpAction::Acknowledge);
-        assert!(matches!(handle_message(&json!([]), &BTreeMap::new()), McpAction::Respond(_)));
+        assert!(matches!(
+            handle_message(&json!([]), &BTreeMap::new()),
+            McpAction::Respond(_)
+        ));
     }
 }

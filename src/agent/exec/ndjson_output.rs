@@ -24,7 +24,10 @@ pub(crate) struct RunningCommand {
 impl RunningCommand {
     /// Waits for the next event. The last event is the command's termination.
     pub(crate) async fn next_event(&mut self) -> ProcessEvent {
-        self.events.recv().await.unwrap_or(ProcessEvent::Terminated(Termination::Exited(None)))
+        self.events
+            .recv()
+            .await
+            .unwrap_or(ProcessEvent::Terminated(Termination::Exited(None)))
     }
 
     pub(crate) fn elapsed_ms(&self) -> u64 {
@@ -47,10 +50,16 @@ impl RunningCommand {
                             "duration_ms": running.elapsed_ms(),
                         });
                         termination.insert_into(&mut last);
-                        let trailers = Frame::trailers(access_log_result_header(&running.name, termination));
-                        let rest =
-                            [output_line("stdout", &stdout.pending), output_line("stderr", &stderr.pending)];
-                        let frames = rest.into_iter().flatten().chain([json_line(&last), trailers]);
+                        let trailers =
+                            Frame::trailers(access_log_result_header(&running.name, termination));
+                        let rest = [
+                            output_line("stdout", &stdout.pending),
+                            output_line("stderr", &stderr.pending),
+                        ];
+                        let frames = rest
+                            .into_iter()
+                            .flatten()
+                            .chain([json_line(&last), trailers]);
                         return Some((frames.collect::<Vec<_>>(), None));
                     }
                 };
@@ -65,7 +74,11 @@ impl RunningCommand {
 
 /// Returns the header that reports a command's outcome to the gateway's access log.
 pub(crate) fn access_log_result_header(name: &Name, termination: impl fmt::Display) -> HeaderMap {
-    format!("{name}, {termination}").parse().into_iter().map(|value| (COMMAND_RESULT_HEADER, value)).collect()
+    format!("{name}, {termination}")
+        .parse()
+        .into_iter()
+        .map(|value| (COMMAND_RESULT_HEADER, value))
+        .collect()
 }
 
 /// Sets the field `name` of `object` to a command's output. JSON strings cannot hold bytes that are not UTF-8,
@@ -117,6 +130,10 @@ mod tests {
         let (first, second) = "né".as_bytes().split_at(2);
         assert_eq!(text.push(first), b"n");
         assert_eq!(text.push(second), "é".as_bytes());
-        assert_eq!(text.push(b"a\xffb"), b"a\xffb", "invalid bytes are not held back");
+        assert_eq!(
+            text.push(b"a\xffb"),
+            b"a\xffb",
+            "invalid bytes are not held back"
+        );
     }
 }

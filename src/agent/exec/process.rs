@@ -104,7 +104,10 @@ pub(crate) fn spawn_command(
     invocation: Invocation,
 ) -> io::Result<mpsc::Receiver<ProcessEvent>> {
     let mut process = configure_process(command);
-    let child = process.args(arguments).env("WARREN_CALLER", &invocation.caller).spawn()?;
+    let child = process
+        .args(arguments)
+        .env("WARREN_CALLER", &invocation.caller)
+        .spawn()?;
     let (events, receiver) = mpsc::channel(EVENT_QUEUE_LEN);
     tokio::spawn(supervise(child, command.limits.clone(), events, invocation));
     Ok(receiver)
@@ -118,8 +121,13 @@ pub(crate) fn configure_process(command: &CommandSpec) -> Command {
     for name in ["PATH", "LANG", "HOME", "TZ"] {
         process.envs(std::env::var_os(name).map(|value| (name, value)));
     }
-    process.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    process.kill_on_drop(true).current_dir(&command.limits.working_dir);
+    process
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    process
+        .kill_on_drop(true)
+        .current_dir(&command.limits.working_dir);
     #[cfg(unix)]
     process.process_group(0);
     #[cfg(unix)]
@@ -142,7 +150,11 @@ async fn supervise(
     let output_limit = Arc::new(OutputLimit::new(limits.max_output));
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
-    let forwarder = Forwarder { events: events.clone(), exited: exited.clone(), limit: output_limit.clone() };
+    let forwarder = Forwarder {
+        events: events.clone(),
+        exited: exited.clone(),
+        limit: output_limit.clone(),
+    };
     let stdout_task = tokio::spawn(forwarder.clone().run(stdout, ProcessEvent::Stdout));
     let stderr_task = tokio::spawn(forwarder.run(stderr, ProcessEvent::Stderr));
     let termination = tokio::select! {
@@ -162,12 +174,17 @@ async fn supervise(
     drop(group);
     exited.cancel();
     invocation.finish(termination, start.elapsed());
-    let Some(termination) = termination else { return };
+    let Some(termination) = termination else {
+        return;
+    };
     // Let a slow caller receive all remaining output.
     let _ = tokio::join!(stdout_task, stderr_task);
     // The process may have exited before its excess output was read.
-    let termination =
-        if output_limit.exceeded.is_cancelled() { Termination::OutputLimitExceeded } else { termination };
+    let termination = if output_limit.exceeded.is_cancelled() {
+        Termination::OutputLimitExceeded
+    } else {
+        termination
+    };
     // This fails only if the caller has disconnected.
     let _ = events.send(ProcessEvent::Terminated(termination)).await;
 }
@@ -175,7 +192,12 @@ async fn supervise(
 impl Invocation {
     /// Releases the concurrency permit and logs the outcome.
     fn finish(self, termination: Option<Termination>, elapsed: Duration) {
-        let Self { set, command, caller, permit } = self;
+        let Self {
+            set,
+            command,
+            caller,
+            permit,
+        } = self;
         drop(permit);
         let duration_ms = elapsed.as_millis();
         match termination {
@@ -201,7 +223,11 @@ impl Forwarder {
     /// Sends the output from `pipe` as events. After the process exits, limits how long and how much it
     /// reads.
     async fn run(self, pipe: Option<impl AsyncRead + Unpin>, event: fn(Bytes) -> ProcessEvent) {
-        let Self { events, exited, limit } = self;
+        let Self {
+            events,
+            exited,
+            limit,
+        } = self;
         let Some(mut pipe) = pipe else { return };
         let mut time_left = DRAIN_TIMEOUT;
         let mut bytes_left = MAX_DRAIN_BYTES;
@@ -233,7 +259,10 @@ impl Forwarder {
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         #[cfg(unix)]
-        if let Some(group) = self.0.and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())) {
+        if let Some(group) = self
+            .0
+            .and_then(|id| rustix::process::Pid::from_raw(id.cast_signed()))
+        {
             // This fails if the group has already exited.
             let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
         }

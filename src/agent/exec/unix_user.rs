@@ -26,11 +26,17 @@ pub enum UserError {
 #[cfg(unix)]
 pub fn find_user(name: &str) -> Result<UnixUser, UserError> {
     use uzers::os::unix::UserExt;
-    let entry = uzers::get_user_by_name(name).ok_or_else(|| UserError::NotFound(name.to_owned()))?;
+    let entry =
+        uzers::get_user_by_name(name).ok_or_else(|| UserError::NotFound(name.to_owned()))?;
     let uid = entry.uid();
     let gid = entry.primary_group_id();
     let home = entry.home_dir().to_owned();
-    Ok(UnixUser { name: name.to_owned(), uid, gid, home })
+    Ok(UnixUser {
+        name: name.to_owned(),
+        uid,
+        gid,
+        home,
+    })
 }
 
 /// Checks that the agent can run a process as `user`.

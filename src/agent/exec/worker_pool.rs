@@ -79,26 +79,45 @@ impl WorkerPool {
         request: Value,
     ) -> Result<Box<RawValue>, WorkerError> {
         let (reply, response) = oneshot::channel();
-        let worker =
-            self.get_or_spawn(name, command).map_err(|error| WorkerError::Spawn(error.to_string()))?;
+        let worker = self
+            .get_or_spawn(name, command)
+            .map_err(|error| WorkerError::Spawn(error.to_string()))?;
         let exchange = async {
-            worker.send(WorkerCall { request, reply }).await.map_err(|_| WorkerError::Exited)?;
+            worker
+                .send(WorkerCall { request, reply })
+                .await
+                .map_err(|_| WorkerError::Exited)?;
             response.await.map_err(|_| WorkerError::Exited)?
         };
-        timeout(command.limits.timeout, exchange).await.map_err(|_| WorkerError::Timeout)?
+        timeout(command.limits.timeout, exchange)
+            .await
+            .map_err(|_| WorkerError::Timeout)?
     }
 
-    fn get_or_spawn(&self, name: &str, command: &CommandSpec) -> io::Result<mpsc::Sender<WorkerCall>> {
+    fn get_or_spawn(
+        &self,
+        name: &str,
+        command: &CommandSpec,
+    ) -> io::Result<mpsc::Sender<WorkerCall>> {
         let mut workers = self.0.lock();
         workers.retain(|_, worker| !worker.is_closed());
         // A changed definition gets a new worker. The old one stops when it becomes idle.
-        let key =
-            format!("{name} {:?} {:?} {:?}", command.argv(), command.limits.working_dir, command.limits.user);
+        let key = format!(
+            "{name} {:?} {:?} {:?}",
+            command.argv(),
+            command.limits.working_dir,
+            command.limits.user
+        );
         if let Some(worker) = workers.get(&key) {
             return Ok(worker.clone());
         }
-        let arguments = command.build_arguments(&BTreeMap::new()).map_err(io::Error::other)?;
-        let child = configure_process(command).args(arguments).stdin(Stdio::piped()).spawn()?;
+        let arguments = command
+            .build_arguments(&BTreeMap::new())
+            .map_err(io::Error::other)?;
+        let child = configure_process(command)
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .spawn()?;
         let (worker, calls) = mpsc::channel(CALL_QUEUE_LEN);
         tokio::spawn(run_worker(child, calls, name.to_owned()));
         workers.insert(key, worker.clone());
@@ -109,9 +128,12 @@ impl WorkerPool {
 async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, name: String) {
     tracing::info!(command = name, "persistent command started");
     let group = ProcessGroupGuard(child.id());
-    let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) else { return };
+    let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) else {
+        return;
+    };
     tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
-    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>> = BTreeMap::new();
+    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>> =
+        BTreeMap::new();
     let mut last_id = 0;
     let mut buffer = BytesMut::new();
     let reason = loop {
@@ -143,7 +165,11 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
     };
     // Dropping the senders fails all pending calls.
     drop((calls, pending, group));
-    let status = child.wait().await.map(|status| status.to_string()).unwrap_or_default();
+    let status = child
+        .wait()
+        .await
+        .map(|status| status.to_string())
+        .unwrap_or_default();
     tracing::info!(command = name, reason, status, "persistent command stopped");
 }
 
@@ -161,8 +187,11 @@ fn complete_pending_call(
     pending: &mut BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>>,
     name: &str,
 ) {
-    let mut response: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(line).unwrap_or_default();
-    let id = response.get("id").and_then(|id| id.get().parse::<u64>().ok());
+    let mut response: BTreeMap<String, Box<RawValue>> =
+        serde_json::from_slice(line).unwrap_or_default();
+    let id = response
+        .get("id")
+        .and_then(|id| id.get().parse::<u64>().ok());
     let Some(reply) = id.and_then(|id| pending.remove(&id)) else {
         tracing::warn!(
             command = name,
@@ -170,7 +199,10 @@ fn complete_pending_call(
         );
         return;
     };
-    let result = match response.remove("error").filter(|error| error.get() != "null") {
+    let result = match response
+        .remove("error")
+        .filter(|error| error.get() != "null")
+    {
         Some(error) => Err(WorkerError::Reported(json_to_text(&error))),
         None => Ok(response.remove("result").unwrap_or_default()),
     };
@@ -183,7 +215,11 @@ async fn log_stderr(stderr: Option<impl AsyncRead + Unpin>, name: String) {
     let Some(stderr) = stderr else { return };
     let mut stderr = BufReader::new(stderr);
     let mut line = Vec::new();
-    while let Ok(1..) = (&mut stderr).take(MAX_STDERR_LINE_LEN).read_until(b'\n', &mut line).await {
+    while let Ok(1..) = (&mut stderr)
+        .take(MAX_STDERR_LINE_LEN)
+        .read_until(b'\n', &mut line)
+        .await
+    {
         tracing::info!(command = name, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
         line.clear();
     }

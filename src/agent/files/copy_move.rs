@@ -23,9 +23,10 @@ use thiserror::Error;
 use tokio::sync::OnceCell;
 
 use super::{
-    FileInfo, FolderFs, OverwriteError, TEMP_PREFIX, TempFile, WriteKind, WriteLimits, dead_properties,
-    file_or_dir_metadata, is_reserved_temp_name, locks::LockError, modified_time, overwrite::check_writable,
-    permissions_without_setuid, relative_path, sync_parent_dir, to_fs_error, unicode_names,
+    FileInfo, FolderFs, OverwriteError, TEMP_PREFIX, TempFile, WriteKind, WriteLimits,
+    dead_properties, file_or_dir_metadata, is_reserved_temp_name, locks::LockError, modified_time,
+    overwrite::check_writable, permissions_without_setuid, relative_path, sync_parent_dir,
+    to_fs_error, unicode_names,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +60,12 @@ pub(crate) struct CopyMoveFs {
 
 impl CopyMoveFs {
     pub(crate) fn new(folder: FolderFs, source: DavPath, operation: CopyMoveKind) -> Self {
-        Self { folder, source, operation, result: Arc::default() }
+        Self {
+            folder,
+            source,
+            operation,
+            result: Arc::default(),
+        }
     }
 
     /// Returns why the operation failed, or `None` if it succeeded or was not attempted.
@@ -67,9 +73,16 @@ impl CopyMoveFs {
         self.result.get()?.err()
     }
 
-    fn copy_or_move_once<'a>(&'a self, destination: &'a DavPath, overwrite: bool) -> FsFuture<'a, ()> {
+    fn copy_or_move_once<'a>(
+        &'a self,
+        destination: &'a DavPath,
+        overwrite: bool,
+    ) -> FsFuture<'a, ()> {
         Box::pin(async move {
-            let result = self.result.get_or_init(|| self.run(destination, overwrite)).await;
+            let result = self
+                .result
+                .get_or_init(|| self.run(destination, overwrite))
+                .await;
             // The response is built from `error`, so this value only stops the library.
             result.map_err(|_| FsError::Forbidden)
         })
@@ -82,7 +95,14 @@ impl CopyMoveFs {
         // A copy continues after its caller disconnects, so the number of copies is limited.
         let permit = match operation {
             CopyMoveKind::Move => None,
-            _ => self.folder.shared.copy_permits.clone().acquire_owned().await.ok(),
+            _ => self
+                .folder
+                .shared
+                .copy_permits
+                .clone()
+                .acquire_owned()
+                .await
+                .ok(),
         };
         let folder = self.folder.clone();
         let task = move |dir: &Dir, from: &Path| {
@@ -97,23 +117,39 @@ impl CopyMoveFs {
                 copy_over_file(&folder, from, &to)
             } else {
                 let is_file = existing.is_some_and(|existing| existing.is_file());
-                let allowed = if is_file { check_writable(dir, &to) } else { Ok(()) };
+                let allowed = if is_file {
+                    check_writable(dir, &to)
+                } else {
+                    Ok(())
+                };
                 let done = allowed.and_then(|()| match operation {
                     CopyMoveKind::Move => rename_with_rollback(dir, from, &to, overwrite),
-                    _ => copy_atomically(dir, from, &to, overwrite, operation == CopyMoveKind::Copy, limits),
+                    _ => copy_atomically(
+                        dir,
+                        from,
+                        &to,
+                        overwrite,
+                        operation == CopyMoveKind::Copy,
+                        limits,
+                    ),
                 });
                 done.map_err(CopyMoveError::from)
             };
             Ok(result)
         };
-        self.folder.run_blocking_write(&self.source, task).await.map_err(CopyMoveError::Disk)?
+        self.folder
+            .run_blocking_write(&self.source, task)
+            .await
+            .map_err(CopyMoveError::Disk)?
     }
 }
 
 impl CopyMoveError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
-            Self::Overlap | Self::Overwrite(_) | Self::Disk(FsError::Forbidden) => StatusCode::FORBIDDEN,
+            Self::Overlap | Self::Overwrite(_) | Self::Disk(FsError::Forbidden) => {
+                StatusCode::FORBIDDEN
+            }
             Self::Lock(error) => error.status().unwrap_or(StatusCode::LOCKED),
             Self::Disk(FsError::NotFound) => StatusCode::NOT_FOUND,
             Self::Disk(FsError::Exists) => StatusCode::CONFLICT,
@@ -127,7 +163,8 @@ impl CopyMoveError {
 
 impl From<io::Error> for CopyMoveError {
     fn from(error: io::Error) -> Self {
-        OverwriteError::from_io_error(&error).map_or_else(|| Self::Disk(to_fs_error(error)), Self::Overwrite)
+        OverwriteError::from_io_error(&error)
+            .map_or_else(|| Self::Disk(to_fs_error(error)), Self::Overwrite)
     }
 }
 
@@ -153,8 +190,13 @@ impl DavFileSystem for CopyMoveFs {
     /// destination with one call instead of recursively.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
-            let info = FileInfo::from_metadata(&self.folder.run_blocking(path, file_or_dir_metadata).await?);
-            Ok(Box::new(FileInfo { is_dir: false, ..info }) as Box<dyn DavMetaData>)
+            let info = FileInfo::from_metadata(
+                &self.folder.run_blocking(path, file_or_dir_metadata).await?,
+            );
+            Ok(Box::new(FileInfo {
+                is_dir: false,
+                ..info
+            }) as Box<dyn DavMetaData>)
         })
     }
 
@@ -179,26 +221,40 @@ impl DavFileSystem for CopyMoveFs {
 fn is_within(dir: &Dir, path: &Path, ancestor: &Path) -> bool {
     let id = file_id(dir, ancestor);
     // The parent matters if `path` does not exist yet or is a link.
-    let mut resolved = path.ancestors().take(2).filter_map(|path| dir.canonicalize(dot_if_empty(path)).ok());
+    let mut resolved = path
+        .ancestors()
+        .take(2)
+        .filter_map(|path| dir.canonicalize(dot_if_empty(path)).ok());
     path.starts_with(ancestor)
         || id.is_some()
-            && resolved.any(|path| path.ancestors().any(|path| file_id(dir, dot_if_empty(path)) == id))
+            && resolved.any(|path| {
+                path.ancestors()
+                    .any(|path| file_id(dir, dot_if_empty(path)) == id)
+            })
 }
 
 fn dot_if_empty(path: &Path) -> &Path {
-    if path.as_os_str().is_empty() { Path::new(".") } else { path }
+    if path.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        path
+    }
 }
 
 /// Returns an ID that is the same for all names of a file, even on a case-insensitive file system.
 #[cfg(unix)]
 fn file_id(dir: &Dir, path: &Path) -> Option<(u64, u64)> {
     use cap_std::fs::MetadataExt;
-    dir.metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+    dir.metadata(path)
+        .ok()
+        .map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 #[cfg(not(unix))]
 fn file_id(dir: &Dir, path: &Path) -> Option<String> {
-    dir.canonicalize(path).ok().map(|path| path.to_string_lossy().to_lowercase())
+    dir.canonicalize(path)
+        .ok()
+        .map(|path| path.to_string_lossy().to_lowercase())
 }
 
 /// Renames `from` to `to`. If that fails, an existing destination is kept.
@@ -214,7 +270,9 @@ fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> i
     let parent = dir.open_dir(dot_if_empty(parent))?;
     let scratch = create_scratch_dir(&parent, name)?;
     let old = scratch.join("old");
-    let result = parent.rename(name, &parent, &old).and_then(|()| dir.rename(from, &parent, name));
+    let result = parent
+        .rename(name, &parent, &old)
+        .and_then(|()| dir.rename(from, &parent, name));
     if result.is_err()
         && parent.symlink_metadata(&old).is_ok()
         && let Err(error) = parent.rename(&old, &parent, name)
@@ -240,7 +298,10 @@ fn copy_over_file(folder: &FolderFs, from: &Path, to: &Path) -> Result<(), CopyM
     }
     // dav-server has checked the locks of `to`, but not those of a link's target.
     if temp_file.destination != to {
-        folder.locks.check_write(&temp_file.destination, WriteKind::Content).map_err(CopyMoveError::Lock)?;
+        folder
+            .locks
+            .check_write(&temp_file.destination, WriteKind::Content)
+            .map_err(CopyMoveError::Lock)?;
     }
     Ok(temp_file.persist()?)
 }
@@ -256,7 +317,11 @@ fn copy_atomically(
 ) -> io::Result<()> {
     if !recursive && dir.is_dir(to) {
         // A shallow copy never deletes the contents of a directory.
-        return if dir.is_dir(from) { Ok(()) } else { Err(io::ErrorKind::IsADirectory.into()) };
+        return if dir.is_dir(from) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::IsADirectory.into())
+        };
     }
     let scratch = create_scratch_dir(dir, to)?;
     let new = scratch.join("new");
@@ -267,13 +332,21 @@ fn copy_atomically(
 }
 
 /// Copies the files and directories that callers can list. Files keep their modification times.
-fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLimits) -> io::Result<()> {
+fn copy_tree(
+    dir: &Dir,
+    from: &Path,
+    to: &Path,
+    recursive: bool,
+    limits: WriteLimits,
+) -> io::Result<()> {
     let mut pending = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = pending.pop() {
         let metadata = file_or_dir_metadata(dir, &from)?;
         if metadata.is_file() {
             limits.check_write(dir, metadata.len())?;
-            let mut file = dir.open_with(&to, OpenOptions::new().write(true).create_new(true))?.into_std();
+            let mut file = dir
+                .open_with(&to, OpenOptions::new().write(true).create_new(true))?
+                .into_std();
             dir.set_permissions(&to, permissions_without_setuid(&metadata))?;
             io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
             dead_properties::copy(dir, &from, &to);
@@ -291,7 +364,9 @@ fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLi
                 let entry = entry?;
                 let name = entry.file_name();
                 let kind = entry.metadata()?;
-                if (kind.is_dir() || kind.is_file()) && !is_reserved_temp_name(name.as_encoded_bytes()) {
+                if (kind.is_dir() || kind.is_file())
+                    && !is_reserved_temp_name(name.as_encoded_bytes())
+                {
                     pending.push((from.join(&name), to.join(&name)));
                 }
             }

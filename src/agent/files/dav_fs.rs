@@ -13,8 +13,8 @@ use cap_std::fs::{Dir, DirEntry, Metadata, OpenOptions};
 use dav_server::{
     davpath::DavPath,
     fs::{
-        DavDirEntry, DavFile, DavFileSystem, DavMetaData, DavProp, FsError, FsFuture, FsResult, FsStream,
-        OpenOptions as DavOptions, ReadDirMeta,
+        DavDirEntry, DavFile, DavFileSystem, DavMetaData, DavProp, FsError, FsFuture, FsResult,
+        FsStream, OpenOptions as DavOptions, ReadDirMeta,
     },
 };
 use hyper::StatusCode;
@@ -25,9 +25,9 @@ use tokio::{
 };
 
 use super::{
-    ChecksumVerifier, FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX, TempFile,
-    UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata, is_reserved_temp_name,
-    modified_time, remove_temp_if_abandoned, to_fs_error,
+    ChecksumVerifier, FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX,
+    TempFile, UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata,
+    is_reserved_temp_name, modified_time, remove_temp_if_abandoned, to_fs_error,
 };
 
 impl FolderFs {
@@ -63,7 +63,12 @@ impl FolderFs {
             let mut entries = Vec::new();
             for entry in dir.entries()? {
                 let entry = entry?;
-                if should_clean && entry.file_name().as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes()) {
+                if should_clean
+                    && entry
+                        .file_name()
+                        .as_encoded_bytes()
+                        .starts_with(TEMP_PREFIX.as_bytes())
+                {
                     remove_temp_if_abandoned(&dir, &entry);
                 }
                 entries.extend(ListedEntry::from_dir_entry(&entry)?);
@@ -76,12 +81,17 @@ impl FolderFs {
 }
 
 impl DavFileSystem for FolderFs {
-    fn open<'a>(&'a self, path: &'a DavPath, options: DavOptions) -> FsFuture<'a, Box<dyn DavFile>> {
+    fn open<'a>(
+        &'a self,
+        path: &'a DavPath,
+        options: DavOptions,
+    ) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
             if !options.write {
                 // Check the file type first: opening a pipe would block forever.
-                let open =
-                    |dir: &Dir, path: &Path| file_or_dir_metadata(dir, path).and_then(|_| dir.open(path));
+                let open = |dir: &Dir, path: &Path| {
+                    file_or_dir_metadata(dir, path).and_then(|_| dir.open(path))
+                };
                 let file = self.run_blocking(path, open).await?;
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
@@ -121,12 +131,17 @@ impl DavFileSystem for FolderFs {
         _: ReadDirMeta,
     ) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
-            let prefetched = self.listing.as_ref().map(|listing| std::mem::take(&mut *listing.lock()));
+            let prefetched = self
+                .listing
+                .as_ref()
+                .map(|listing| std::mem::take(&mut *listing.lock()));
             let entries = match prefetched {
                 Some(entries) => entries,
                 None => self.list_dir(path).await?,
             };
-            let entries = entries.into_iter().map(|entry| Ok(Box::new(entry) as Box<dyn DavDirEntry>));
+            let entries = entries
+                .into_iter()
+                .map(|entry| Ok(Box::new(entry) as Box<dyn DavDirEntry>));
             Ok(Box::pin(tokio_stream::iter(entries)) as FsStream<_>)
         })
     }
@@ -146,7 +161,11 @@ impl DavFileSystem for FolderFs {
             let is_link = entry.is_symlink();
             // A broken link can be deleted too.
             let target = file_or_dir_metadata(dir, path);
-            let info = FileInfo::from_metadata(&if is_link { target.unwrap_or(entry) } else { target? });
+            let info = FileInfo::from_metadata(&if is_link {
+                target.unwrap_or(entry)
+            } else {
+                target?
+            });
             Ok(Box::new(FileInfo { is_dir, ..info }) as Box<dyn DavMetaData>)
         }))
     }
@@ -154,7 +173,9 @@ impl DavFileSystem for FolderFs {
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         let limits = self.limits;
         Box::pin(self.run_blocking_write(path, move |dir, path| {
-            limits.check_write(dir, 0).and_then(|()| dir.create_dir(path))
+            limits
+                .check_write(dir, 0)
+                .and_then(|()| dir.create_dir(path))
         }))
     }
 
@@ -182,12 +203,20 @@ impl DavFileSystem for FolderFs {
         }))
     }
 
-    fn get_props<'a>(&'a self, path: &'a DavPath, with_content: bool) -> FsFuture<'a, Vec<DavProp>> {
-        Box::pin(self.run_blocking(path, move |dir, path| dead_properties::get_all(dir, path, with_content)))
+    fn get_props<'a>(
+        &'a self,
+        path: &'a DavPath,
+        with_content: bool,
+    ) -> FsFuture<'a, Vec<DavProp>> {
+        Box::pin(self.run_blocking(path, move |dir, path| {
+            dead_properties::get_all(dir, path, with_content)
+        }))
     }
 
     fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
-        Box::pin(self.run_blocking(path, move |dir, path| dead_properties::get_one(dir, path, &property)))
+        Box::pin(self.run_blocking(path, move |dir, path| {
+            dead_properties::get_one(dir, path, &property)
+        }))
     }
 }
 
@@ -195,7 +224,8 @@ impl DavFileSystem for FolderFs {
 fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
     match dir.remove_dir(path) {
         // The root holds the lock table.
-        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && path != Path::new(".") => {}
+        Err(error)
+            if error.kind() == io::ErrorKind::DirectoryNotEmpty && path != Path::new(".") => {}
         result => return result,
     }
     let inner = dir.open_dir(path)?;
@@ -209,9 +239,16 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
     }
     for name in hidden {
         let removed = inner.symlink_metadata(&name).and_then(|entry| {
-            if entry.is_dir() { inner.remove_dir_all(&name) } else { inner.remove_file(&name) }
+            if entry.is_dir() {
+                inner.remove_dir_all(&name)
+            } else {
+                inner.remove_file(&name)
+            }
         });
-        if removed.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+        if removed
+            .as_ref()
+            .is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
+        {
             return removed;
         }
     }
@@ -239,7 +276,10 @@ impl DavFile for OpenFile {
     fn metadata(&mut self) -> FsFuture<'_, Box<dyn DavMetaData>> {
         Box::pin(async {
             let info = self.file.metadata().await.map_err(to_fs_error)?;
-            Ok(Box::new(FileInfo::from_metadata(&Metadata::from_just_metadata(info))) as Box<dyn DavMetaData>)
+            Ok(
+                Box::new(FileInfo::from_metadata(&Metadata::from_just_metadata(info)))
+                    as Box<dyn DavMetaData>,
+            )
         })
     }
 
@@ -251,7 +291,10 @@ impl DavFile for OpenFile {
     fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
         Box::pin(async move {
             self.temp_file.as_ref().ok_or(FsError::Forbidden)?;
-            self.meter.add_bytes(bytes.len()).await.map_err(to_fs_error)?;
+            self.meter
+                .add_bytes(bytes.len())
+                .await
+                .map_err(to_fs_error)?;
             self.checksums.update(&bytes);
             self.file.write_all(&bytes).await.map_err(to_fs_error)
         })
@@ -275,7 +318,9 @@ impl DavFile for OpenFile {
     /// Completes an upload by syncing the temporary file and renaming it into place.
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
-            let Some(temp_file) = self.temp_file.take() else { return Ok(()) };
+            let Some(temp_file) = self.temp_file.take() else {
+                return Ok(());
+            };
             if self.size.is_some_and(|size| size != self.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
@@ -287,7 +332,11 @@ impl DavFile for OpenFile {
             self.file.flush().await.map_err(to_fs_error)?;
             self.file.sync_all().await.map_err(to_fs_error)?;
             // Another client may have locked the path during the upload.
-            if !self.locks.is_write_allowed(temp_file.destination.clone(), WriteKind::Content).await {
+            if !self
+                .locks
+                .is_write_allowed(temp_file.destination.clone(), WriteKind::Content)
+                .await
+            {
                 return Err(FsError::Forbidden);
             }
             let mtime = self.mtime;
@@ -297,7 +346,10 @@ impl DavFile for OpenFile {
                 }
                 temp_file.persist()
             });
-            renamed.await.map_err(|_| FsError::GeneralFailure)?.map_err(to_fs_error)
+            renamed
+                .await
+                .map_err(|_| FsError::GeneralFailure)?
+                .map_err(to_fs_error)
         })
     }
 }
@@ -310,9 +362,10 @@ impl ListedEntry {
             return Ok(None);
         }
         match entry.metadata() {
-            Ok(info) if info.is_dir() || info.is_file() => {
-                Ok(Some(Self { name, info: FileInfo::from_metadata(&info) }))
-            }
+            Ok(info) if info.is_dir() || info.is_file() => Ok(Some(Self {
+                name,
+                info: FileInfo::from_metadata(&info),
+            })),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(None),
         }
@@ -325,6 +378,8 @@ impl DavDirEntry for ListedEntry {
     }
 
     fn metadata(&self) -> FsFuture<'_, Box<dyn DavMetaData>> {
-        Box::pin(std::future::ready(Ok(Box::new(self.info.clone()) as Box<dyn DavMetaData>)))
+        Box::pin(std::future::ready(Ok(
+            Box::new(self.info.clone()) as Box<dyn DavMetaData>
+        )))
     }
 }

@@ -30,17 +30,32 @@ impl DeadProperty {
     }
 
     fn into_dav_prop(self, with_content: bool) -> DavProp {
-        let Self { namespace, name, prefix, xml } = self;
-        DavProp { name, prefix, namespace, xml: with_content.then(|| xml.into_bytes()) }
+        let Self {
+            namespace,
+            name,
+            prefix,
+            xml,
+        } = self;
+        DavProp {
+            name,
+            prefix,
+            namespace,
+            xml: with_content.then(|| xml.into_bytes()),
+        }
     }
 }
 
 pub(crate) fn get_all(dir: &Dir, path: &Path, with_content: bool) -> io::Result<Vec<DavProp>> {
-    Ok(read(dir, path)?.into_iter().map(|property| property.into_dav_prop(with_content)).collect())
+    Ok(read(dir, path)?
+        .into_iter()
+        .map(|property| property.into_dav_prop(with_content))
+        .collect())
 }
 
 pub(crate) fn get_one(dir: &Dir, path: &Path, name: &DavProp) -> io::Result<Vec<u8>> {
-    let found = read(dir, path)?.into_iter().find(|property| property.has_same_name(name));
+    let found = read(dir, path)?
+        .into_iter()
+        .find(|property| property.has_same_name(name));
     Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
 }
 
@@ -53,20 +68,38 @@ pub(crate) fn patch(
     let mut properties = read(dir, path)?;
     let mut outcome = Vec::new();
     for (is_set, mut changed) in changes {
-        let xml = changed.xml.take().and_then(|xml| String::from_utf8(xml).ok());
+        let xml = changed
+            .xml
+            .take()
+            .and_then(|xml| String::from_utf8(xml).ok());
         properties.retain(|property| !property.has_same_name(&changed));
         if let Some(xml) = xml.filter(|_| is_set) {
-            let DavProp { namespace, name, prefix, .. } = changed.clone();
-            properties.push(DeadProperty { namespace, name, prefix, xml });
+            let DavProp {
+                namespace,
+                name,
+                prefix,
+                ..
+            } = changed.clone();
+            properties.push(DeadProperty {
+                namespace,
+                name,
+                prefix,
+                xml,
+            });
         }
         outcome.push(changed);
     }
     let status = match write(dir, path, &properties) {
         Ok(()) => StatusCode::OK,
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            StatusCode::INSUFFICIENT_STORAGE
+        }
         Err(error) => return Err(error),
     };
-    Ok(outcome.into_iter().map(|property| (status, property)).collect())
+    Ok(outcome
+        .into_iter()
+        .map(|property| (status, property))
+        .collect())
 }
 
 /// Replaces the properties of `to` with those of `from`, ignoring errors.
@@ -83,7 +116,11 @@ fn read(dir: &Dir, path: &Path) -> io::Result<Vec<DeadProperty>> {
 }
 
 fn write(dir: &Dir, path: &Path, properties: &[DeadProperty]) -> io::Result<()> {
-    let value = if properties.is_empty() { Vec::new() } else { serde_json::to_vec(properties)? };
+    let value = if properties.is_empty() {
+        Vec::new()
+    } else {
+        serde_json::to_vec(properties)?
+    };
     if value.len() > MAX_ATTRIBUTE_SIZE {
         return Err(io::ErrorKind::StorageFull.into());
     }
@@ -134,7 +171,9 @@ pub(crate) mod attribute {
         match done {
             Ok(()) => Ok(()),
             Err(NO_ATTRIBUTE | Errno::NOTSUP) if text.is_empty() => Ok(()),
-            Err(Errno::TOOBIG | Errno::RANGE | Errno::NOSPC) => Err(io::ErrorKind::StorageFull.into()),
+            Err(Errno::TOOBIG | Errno::RANGE | Errno::NOSPC) => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -149,6 +188,10 @@ pub(crate) mod attribute {
     }
 
     pub(crate) fn set(_: &Dir, _: &Path, _: &str, value: &[u8]) -> io::Result<()> {
-        if value.is_empty() { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
+        if value.is_empty() {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::Unsupported.into())
+        }
     }
 }

@@ -70,7 +70,9 @@ pub fn forget_folder(data_dir: &Path, folder: &Name) -> io::Result<bool> {
 impl FolderRecord {
     /// The identity that the agent publishes to its group.
     pub fn identity(&self) -> FolderIdentity {
-        self.marker.as_deref().map_or(FolderIdentity::Location(self.location), marker_identity)
+        self.marker
+            .as_deref()
+            .map_or(FolderIdentity::Location(self.location), marker_identity)
     }
 
     /// Describes `dir`, which was opened at `path`.
@@ -115,7 +117,10 @@ impl RecordFile {
         let found = FolderRecord::observe(dir, &config.path).map_err(failed)?;
         match (record.compare(&found), &record.marker) {
             (Comparison::Different, _) => {
-                return Err(OpenFolderError::Replaced { path: found.path, folder: self.folder.clone() });
+                return Err(OpenFolderError::Replaced {
+                    path: found.path,
+                    folder: self.folder.clone(),
+                });
             }
             (Comparison::MarkerAdded, _) if self.may_repair => {
                 self.store(&found)?;
@@ -129,16 +134,21 @@ impl RecordFile {
         Ok(Some(record.identity()))
     }
 
-    pub(crate) fn load(&self, config: &FolderConfig) -> Result<Option<FolderRecord>, OpenFolderError> {
+    pub(crate) fn load(
+        &self,
+        config: &FolderConfig,
+    ) -> Result<Option<FolderRecord>, OpenFolderError> {
         let text = ignore_not_found(fs::read(self.path())).map_err(|error| self.error(error))?;
         let Some(text) = text else { return Ok(None) };
-        let record: FolderRecord = serde_json::from_slice(&text).map_err(|error| self.error(error.into()))?;
+        let record: FolderRecord =
+            serde_json::from_slice(&text).map_err(|error| self.error(error.into()))?;
         Ok(Some(record).filter(|record| record.path == config.path))
     }
 
     pub(crate) fn store(&self, record: &FolderRecord) -> Result<(), OpenFolderError> {
         let text = serde_json::to_vec(record).map_err(|error| self.error(error.into()))?;
-        write_private(&self.path(), &text).map_err(|error| self.error(io::Error::other(error_chain(&error))))
+        write_private(&self.path(), &text)
+            .map_err(|error| self.error(io::Error::other(error_chain(&error))))
     }
 
     fn path(&self) -> PathBuf {
@@ -146,7 +156,10 @@ impl RecordFile {
     }
 
     fn error(&self, error: io::Error) -> OpenFolderError {
-        OpenFolderError::Record { path: self.path(), error }
+        OpenFolderError::Record {
+            path: self.path(),
+            error,
+        }
     }
 }
 
@@ -174,7 +187,10 @@ fn check_mounted(dir: &Dir, config: &FolderConfig) -> Result<(), OpenFolderError
     if !dir.exists(MARKER_FILE)
         && let Some(mount_point) = location::find_missing_mount(dir).map_err(failed)?
     {
-        return Err(OpenFolderError::NotMounted { path: config.path.clone(), mount_point });
+        return Err(OpenFolderError::NotMounted {
+            path: config.path.clone(),
+            mount_point,
+        });
     }
     Ok(())
 }
@@ -185,7 +201,9 @@ fn create_marker(dir: &Arc<Dir>, config: &FolderConfig, marker: &str) {
     match write_marker(dir, marker) {
         Ok(()) => tracing::info!(%path, "folder marker created"),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(error) => warren_net::sampled!(warn, %path, %error, "failed to create the folder marker"),
+        Err(error) => {
+            warren_net::sampled!(warn, %path, %error, "failed to create the folder marker")
+        }
     }
 }
 
@@ -202,7 +220,9 @@ fn write_marker(dir: &Arc<Dir>, marker: &str) -> io::Result<()> {
 }
 
 fn read_marker(dir: &Dir) -> io::Result<Option<String>> {
-    let Some(file) = ignore_not_found(dir.open(MARKER_FILE))? else { return Ok(None) };
+    let Some(file) = ignore_not_found(dir.open(MARKER_FILE))? else {
+        return Ok(None);
+    };
     let mut bytes = Vec::new();
     file.take(MAX_MARKER_LEN).read_to_end(&mut bytes)?;
     Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned()))
@@ -210,15 +230,22 @@ fn read_marker(dir: &Dir) -> io::Result<Option<String>> {
 
 fn inode_digest(dir: &Dir) -> io::Result<Option<u64>> {
     let metadata = dir.dir_metadata()?;
-    let created =
-        metadata.created().ok().and_then(|time| time.into_std().duration_since(std::time::UNIX_EPOCH).ok());
+    let created = metadata
+        .created()
+        .ok()
+        .and_then(|time| time.into_std().duration_since(std::time::UNIX_EPOCH).ok());
     #[cfg(unix)]
     let inode = cap_std::fs::MetadataExt::ino(&metadata);
     #[cfg(not(unix))]
     let inode = 0;
     // The root of every FUSE mount is inode 1, and that of every ext4 volume is inode 2.
     let is_distinctive = inode > 2 || created.is_some();
-    Ok(is_distinctive.then(|| short_digest(&format!("{inode} {}", created.unwrap_or_default().as_nanos()))))
+    Ok(is_distinctive.then(|| {
+        short_digest(&format!(
+            "{inode} {}",
+            created.unwrap_or_default().as_nanos()
+        ))
+    }))
 }
 
 fn marker_identity(marker: &str) -> FolderIdentity {
@@ -228,7 +255,9 @@ fn marker_identity(marker: &str) -> FolderIdentity {
 /// Only digests leave the host, because the source of a mount can contain credentials.
 fn short_digest(text: &str) -> u64 {
     let hash = digest(&SHA256, text.as_bytes());
-    hash.as_ref()[..8].iter().fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
+    hash.as_ref()[..8]
+        .iter()
+        .fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
 }
 
 fn record_name(folder: &Name) -> String {

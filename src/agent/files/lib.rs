@@ -141,12 +141,19 @@ pub enum OpenFolderError {
 impl FolderRegistry {
     /// Creates a registry that keeps each folder's [`FolderRecord`] in `data_dir`.
     pub fn new(data_dir: &Path) -> Self {
-        Self { shared: Arc::default(), data_dir: data_dir.into(), may_repair: true }
+        Self {
+            shared: Arc::default(),
+            data_dir: data_dir.into(),
+            may_repair: true,
+        }
     }
 
     /// Like [`Self::new`], for a process other than the agent. Opening or probing a folder then writes nothing.
     pub fn for_diagnosis(data_dir: &Path) -> Self {
-        Self { may_repair: false, ..Self::new(data_dir) }
+        Self {
+            may_repair: false,
+            ..Self::new(data_dir)
+        }
     }
 
     /// Opens `folder` for one connection.
@@ -163,7 +170,9 @@ impl FolderRegistry {
         let records = self.record_file(name);
         let shared = self.shared(name);
         let open = move |folder: &FolderConfig| {
-            let handler = folder.create_handler(shared).map_err(|error| folder.open_error(error))?;
+            let handler = folder
+                .create_handler(shared)
+                .map_err(|error| folder.open_error(error))?;
             let identity = records.verify(&handler.fs.dir, folder)?;
             Ok(OpenFolder { handler, identity })
         };
@@ -196,8 +205,9 @@ impl FolderRegistry {
         limit: Duration,
     ) -> Result<bool, OpenFolderError> {
         let dir = self.open(name, folder, limit).await?.handler.fs.dir;
-        let list =
-            move |folder: &FolderConfig| identity::is_blank(&dir).map_err(|error| folder.open_error(error));
+        let list = move |folder: &FolderConfig| {
+            identity::is_blank(&dir).map_err(|error| folder.open_error(error))
+        };
         self.run_blocking(name, folder, limit, list).await
     }
 
@@ -235,7 +245,9 @@ impl FolderRegistry {
         limit: Duration,
     ) -> Result<OwnedMutexGuard<()>, OpenFolderError> {
         let guard = self.shared(name).record_guard.clone();
-        timeout(limit, guard.lock_owned()).await.map_err(|_| OpenFolderError::Timeout(folder.path.clone()))
+        timeout(limit, guard.lock_owned())
+            .await
+            .map_err(|_| OpenFolderError::Timeout(folder.path.clone()))
     }
 
     /// Reads the folder's record, if it has one.
@@ -246,7 +258,8 @@ impl FolderRegistry {
         limit: Duration,
     ) -> Result<Option<FolderRecord>, OpenFolderError> {
         let records = self.record_file(name);
-        self.run_blocking(name, folder, limit, move |folder| records.load(folder)).await
+        self.run_blocking(name, folder, limit, move |folder| records.load(folder))
+            .await
     }
 
     /// Makes `record` the one that the directory must match from now on.
@@ -258,7 +271,8 @@ impl FolderRegistry {
         limit: Duration,
     ) -> Result<(), OpenFolderError> {
         let records = self.record_file(name);
-        self.run_blocking(name, folder, limit, move |_| records.store(&record)).await
+        self.run_blocking(name, folder, limit, move |_| records.store(&record))
+            .await
     }
 
     fn shared(&self, name: &Name) -> Arc<FolderShared> {
@@ -373,14 +387,26 @@ impl FolderConfig {
             upload_error: Arc::default(),
             listing: None,
         };
-        let methods = if self.writable { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };
-        let handler = DavHandler::builder().filesystem(Box::new(fs.clone())).methods(methods);
-        let dav = handler.autoindex(true).read_buf_size(READ_BUFFER_SIZE).build_handler();
+        let methods = if self.writable {
+            DavMethodSet::WEBDAV_RW
+        } else {
+            DavMethodSet::WEBDAV_RO
+        };
+        let handler = DavHandler::builder()
+            .filesystem(Box::new(fs.clone()))
+            .methods(methods);
+        let dav = handler
+            .autoindex(true)
+            .read_buf_size(READ_BUFFER_SIZE)
+            .build_handler();
         Ok(FolderHandler { dav, fs })
     }
 
     fn open_error(&self, error: io::Error) -> OpenFolderError {
-        OpenFolderError::Io { path: self.path.clone(), error }
+        OpenFolderError::Io {
+            path: self.path.clone(),
+            error,
+        }
     }
 
     fn open_dir(&self) -> io::Result<Dir> {
@@ -438,8 +464,16 @@ impl FolderFs {
         operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
         let dir = self.dir.clone();
-        let operation = move || operation(&dir, &unicode_names::match_unicode_form_on_disk(&dir, &path));
-        spawn_blocking(operation).await.map_err(|_| FsError::GeneralFailure)?.map_err(to_fs_error)
+        let operation = move || {
+            operation(
+                &dir,
+                &unicode_names::match_unicode_form_on_disk(&dir, &path),
+            )
+        };
+        spawn_blocking(operation)
+            .await
+            .map_err(|_| FsError::GeneralFailure)?
+            .map_err(to_fs_error)
     }
 
     /// Like [`Self::run_blocking`], but fails with `Forbidden` if the folder is read-only.
@@ -448,7 +482,11 @@ impl FolderFs {
         path: &DavPath,
         operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
-        if self.writable { self.run_blocking(path, operation).await } else { Err(FsError::Forbidden) }
+        if self.writable {
+            self.run_blocking(path, operation).await
+        } else {
+            Err(FsError::Forbidden)
+        }
     }
 }
 
@@ -456,27 +494,41 @@ impl FolderFs {
 fn mark_as_error(response: &mut FolderResponse, message: &str) {
     // The message can quote a long key.
     let message = &message[..message.floor_char_boundary(MAX_MESSAGE_LEN)];
-    response.headers_mut().insert(ERROR_HEADER, error_header_value(message));
+    response
+        .headers_mut()
+        .insert(ERROR_HEADER, error_header_value(message));
 }
 
 /// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component is hidden.
 fn relative_path(path: &DavPath) -> FsResult<PathBuf> {
     let path = path.as_rel_ospath();
-    if path.iter().any(|name| is_reserved_temp_name(name.as_encoded_bytes())) {
+    if path
+        .iter()
+        .any(|name| is_reserved_temp_name(name.as_encoded_bytes()))
+    {
         return Err(FsError::NotFound);
     }
-    Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_owned() })
+    Ok(if path.as_os_str().is_empty() {
+        PathBuf::from(".")
+    } else {
+        path.to_owned()
+    })
 }
 
 /// Returns whether `name` is reserved for temporary files. Ignores case, because some file systems do.
 fn is_reserved_temp_name(name: &[u8]) -> bool {
-    name.get(..TEMP_PREFIX.len()).is_some_and(|prefix| prefix.eq_ignore_ascii_case(TEMP_PREFIX.as_bytes()))
+    name.get(..TEMP_PREFIX.len())
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case(TEMP_PREFIX.as_bytes()))
 }
 
 /// Returns the metadata of a regular file or directory. Pipes and devices are reported as not found.
 fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     let metadata = dir.metadata(path)?;
-    if metadata.is_dir() || metadata.is_file() { Ok(metadata) } else { Err(io::ErrorKind::NotFound.into()) }
+    if metadata.is_dir() || metadata.is_file() {
+        Ok(metadata)
+    } else {
+        Err(io::ErrorKind::NotFound.into())
+    }
 }
 
 /// Removes a temporary file or directory that a killed agent or a client abandoned more than a day ago.
@@ -485,12 +537,19 @@ fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     if entry.file_name() == LOCK_DIR || entry.file_name() == MARKER_FILE {
         return;
     }
-    let Ok(metadata) = entry.metadata() else { return };
+    let Ok(metadata) = entry.metadata() else {
+        return;
+    };
     let age = |time: io::Result<cap_std::time::SystemTime>| time.ok()?.into_std().elapsed().ok();
     // An upload gets its client's modification time just before it is renamed.
-    let is_in_use = metadata.is_file() && age(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE);
+    let is_in_use =
+        metadata.is_file() && age(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE);
     if !is_in_use && age(metadata.modified()).is_some_and(|age| age > ABANDONED_AGE) {
-        let _ = if metadata.is_dir() { dir.remove_dir_all(entry.file_name()) } else { entry.remove_file() };
+        let _ = if metadata.is_dir() {
+            dir.remove_dir_all(entry.file_name())
+        } else {
+            entry.remove_file()
+        };
     }
 }
 
@@ -523,7 +582,10 @@ struct FileInfo {
 
 impl FileInfo {
     fn from_metadata(metadata: &Metadata) -> Self {
-        let modified = metadata.modified().ok().map(cap_std::time::SystemTime::into_std);
+        let modified = metadata
+            .modified()
+            .ok()
+            .map(cap_std::time::SystemTime::into_std);
         // Formatting an HTTP date panics outside this range.
         let latest = SystemTime::UNIX_EPOCH + Duration::from_secs(MAX_UNIX_TIME_S);
         let modified = modified.map(|modified| modified.clamp(SystemTime::UNIX_EPOCH, latest));
@@ -534,7 +596,12 @@ impl FileInfo {
         };
         #[cfg(not(unix))]
         let revision = (0, 0, 0);
-        Self { length: metadata.len(), modified, is_dir: metadata.is_dir(), revision }
+        Self {
+            length: metadata.len(),
+            modified,
+            is_dir: metadata.is_dir(),
+            revision,
+        }
     }
 }
 
@@ -555,8 +622,14 @@ impl DavMetaData for FileInfo {
     fn etag(&self) -> Option<String> {
         let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         let (inode, changed_s, changed_ns) = self.revision;
-        let hash =
-            digest(&SHA256, format!("{} {inode} {changed_s} {changed_ns}", since.as_nanos()).as_bytes());
-        Some(format!("{:x}-{}", self.length, hex::encode(&hash.as_ref()[..8])))
+        let hash = digest(
+            &SHA256,
+            format!("{} {inode} {changed_s} {changed_ns}", since.as_nanos()).as_bytes(),
+        );
+        Some(format!(
+            "{:x}-{}",
+            self.length,
+            hex::encode(&hash.as_ref()[..8])
+        ))
     }
 }

@@ -71,8 +71,15 @@ pub(crate) enum LockError {
 
 impl RequestLocks {
     pub(crate) fn new(dir: Arc<Dir>, shared: Arc<FolderShared>, caller: &str) -> Self {
-        let request = RequestLockState { caller: caller.to_owned(), ..RequestLockState::default() };
-        Self { dir, shared, request: Arc::new(request) }
+        let request = RequestLockState {
+            caller: caller.to_owned(),
+            ..RequestLockState::default()
+        };
+        Self {
+            dir,
+            shared,
+            request: Arc::new(request),
+        }
     }
 
     /// Checks that no lock prevents this request from making `change` at `path`. Blocks on disk I/O.
@@ -87,16 +94,22 @@ impl RequestLocks {
         let created = on_disk.ancestors().take_while(is_missing).last();
         let (path, change) = created.map_or((path, change), |created| (created, WriteKind::Entry));
         let tokens = self.request.tokens.get().map_or(&[][..], Vec::as_slice);
-        let is_allowed =
-            table.allows_write(&normalized_components(path), change, &self.request.caller, tokens);
+        let is_allowed = table.allows_write(
+            &normalized_components(path),
+            change,
+            &self.request.caller,
+            tokens,
+        );
         is_allowed.then_some(()).ok_or(LockError::Locked)
     }
 
     /// The asynchronous form of [`Self::check_write`]. Records the error for [`Self::error`].
     pub(crate) async fn is_write_allowed(&self, path: PathBuf, change: WriteKind) -> bool {
         let locks = self.clone();
-        self.record_error(storage::run_blocking(&self.dir, move |_| locks.check_write(&path, change)).await)
-            .is_some()
+        self.record_error(
+            storage::run_blocking(&self.dir, move |_| locks.check_write(&path, change)).await,
+        )
+        .is_some()
     }
 
     /// Returns the first lock error of this request. dav-server does not pass the reason on.
@@ -117,7 +130,9 @@ impl RequestLocks {
 
 /// Splits `path` into NFC-normalized components, so that both Unicode forms of a name share one lock.
 fn normalized_components(path: &Path) -> Vec<String> {
-    path.iter().map(|name| name.to_string_lossy().nfc().collect()).collect()
+    path.iter()
+        .map(|name| name.to_string_lossy().nfc().collect())
+        .collect()
 }
 
 impl LockError {

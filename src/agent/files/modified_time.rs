@@ -35,17 +35,26 @@ const PRIVATE_PREFIX: &str = "mtime";
 /// Parses seconds since 1970, with an optional decimal fraction.
 pub(crate) fn parse_unix_time(text: &str) -> Option<SystemTime> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    if !seconds.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
+    if !seconds
+        .bytes()
+        .chain(fraction.bytes())
+        .all(|byte| byte.is_ascii_digit())
+    {
         return None;
     }
-    let seconds = seconds.parse().ok().filter(|seconds| *seconds <= MAX_UNIX_TIME_S)?;
+    let seconds = seconds
+        .parse()
+        .ok()
+        .filter(|seconds| *seconds <= MAX_UNIX_TIME_S)?;
     let nanoseconds = format!("{fraction:0<9.9}").parse().ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanoseconds))
 }
 
 /// Formats a time as seconds since 1970, with nine decimal places.
 pub(crate) fn format_unix_time(time: SystemTime) -> String {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     format!("{}.{:09}", since.as_secs(), since.subsec_nanos())
 }
 
@@ -64,14 +73,20 @@ fn set(dir: &Dir, path: &Path, time: SystemTime) -> io::Result<()> {
     }
     let file = dir.open_with(path, OpenOptions::new().read(true).write(cfg!(windows)))?;
     // The access time keeps a temporary file with an old modification time from looking abandoned.
-    file.into_std().set_times(FileTimes::new().set_modified(time).set_accessed(SystemTime::now()))
+    file.into_std().set_times(
+        FileTimes::new()
+            .set_modified(time)
+            .set_accessed(SystemTime::now()),
+    )
 }
 
 /// Returns a `PROPPATCH` body with its modification times in the private namespace, or `None` if it sets none.
 pub(crate) fn to_private_namespace(body: &[u8]) -> Option<Vec<u8>> {
     let mut update = Element::parse(body).ok()?;
     let mut has_time = false;
-    let lists = child_elements(&mut update).filter(|change| change.name == "set").flat_map(child_elements);
+    let lists = child_elements(&mut update)
+        .filter(|change| change.name == "set")
+        .flat_map(child_elements);
     for property in lists.flat_map(child_elements) {
         let namespace = property.namespace.as_deref().unwrap_or_default();
         if PROPERTIES.contains(&(namespace, property.name.as_str())) {
@@ -101,19 +116,38 @@ pub(crate) fn patch_properties(
     changes: Vec<(bool, DavProp)>,
 ) -> io::Result<Vec<(StatusCode, DavProp)>> {
     let (times, others): (Vec<_>, Vec<_>) = changes.into_iter().partition(|(_, property)| {
-        property.namespace.as_ref().is_some_and(|namespace| namespace.starts_with(PRIVATE_NAMESPACE))
+        property
+            .namespace
+            .as_ref()
+            .is_some_and(|namespace| namespace.starts_with(PRIVATE_NAMESPACE))
     });
-    let parsed: Option<Vec<SystemTime>> =
-        times.iter().map(|(_, property)| parse_property(property)).collect();
-    let status = match parsed.map(|parsed| parsed.last().map_or(Ok(()), |time| set(dir, path, *time))) {
-        None => StatusCode::CONFLICT,
-        Some(Ok(())) => StatusCode::OK,
-        // Only a file's owner can set its times.
-        Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
-        Some(Err(error)) => return Err(error),
-    };
+    let parsed: Option<Vec<SystemTime>> = times
+        .iter()
+        .map(|(_, property)| parse_property(property))
+        .collect();
+    let status =
+        match parsed.map(|parsed| parsed.last().map_or(Ok(()), |time| set(dir, path, *time))) {
+            None => StatusCode::CONFLICT,
+            Some(Ok(())) => StatusCode::OK,
+            // Only a file's owner can set its times.
+            Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
+                StatusCode::FORBIDDEN
+            }
+            Some(Err(error)) => return Err(error),
+        };
     let with_status = |changes: Vec<(bool, DavProp)>, status: StatusCode| -> Vec<_> {
-        changes.into_iter().map(|(_, property)| (status, DavProp { xml: None, ..property })).collect()
+        changes
+            .into_iter()
+            .map(|(_, property)| {
+                (
+                    status,
+                    DavProp {
+                        xml: None,
+                        ..property
+                    },
+                )
+            })
+            .collect()
     };
     let mut outcome = match status {
         StatusCode::OK if !others.is_empty() => dead_properties::patch(dir, path, others)?,
@@ -130,7 +164,10 @@ fn parse_property(property: &DavProp) -> Option<SystemTime> {
 }
 
 fn child_elements(element: &mut Element) -> impl Iterator<Item = &mut Element> {
-    element.children.iter_mut().filter_map(XMLNode::as_mut_element)
+    element
+        .children
+        .iter_mut()
+        .filter_map(XMLNode::as_mut_element)
 }
 
 #[cfg(test)]
@@ -150,7 +187,11 @@ mod tests {
             ("1.2.3", None),
             ("253402300800", None),
         ] {
-            assert_eq!(parse_unix_time(text).map(format_unix_time).as_deref(), expected, "{text}");
+            assert_eq!(
+                parse_unix_time(text).map(format_unix_time).as_deref(),
+                expected,
+                "{text}"
+            );
         }
     }
 }

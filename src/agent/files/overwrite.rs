@@ -53,7 +53,10 @@ impl From<OverwriteError> for io::Error {
 /// # Errors
 ///
 /// Fails with `IsADirectory` or an [`OverwriteError`].
-pub(crate) fn find_writable_file(dir: &Dir, path: &Path) -> io::Result<Option<(PathBuf, Metadata)>> {
+pub(crate) fn find_writable_file(
+    dir: &Dir,
+    path: &Path,
+) -> io::Result<Option<(PathBuf, Metadata)>> {
     let path = match dir.symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
@@ -61,7 +64,11 @@ pub(crate) fn find_writable_file(dir: &Dir, path: &Path) -> io::Result<Option<(P
         Ok(entry) if entry.is_symlink() => dir
             .canonicalize(path)
             .ok()
-            .filter(|target| !target.iter().any(|name| is_reserved_temp_name(name.as_encoded_bytes())))
+            .filter(|target| {
+                !target
+                    .iter()
+                    .any(|name| is_reserved_temp_name(name.as_encoded_bytes()))
+            })
             .ok_or(OverwriteError::InvalidLink)?,
         Ok(_) => path.to_owned(),
     };
@@ -92,9 +99,13 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?;
     let check = |flags| accessat(&parent, name, Access::WRITE_OK, flags);
     // `EACCESS` needs `faccessat2`, which older seccomp profiles answer with `EPERM`.
-    match check(AtFlags::EACCESS)
-        .or_else(|error| if error == Errno::PERM { check(AtFlags::empty()) } else { Err(error) })
-    {
+    match check(AtFlags::EACCESS).or_else(|error| {
+        if error == Errno::PERM {
+            check(AtFlags::empty())
+        } else {
+            Err(error)
+        }
+    }) {
         // The file may have just been deleted.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(Errno::ACCESS | Errno::PERM) => Err(OverwriteError::NotWritable.into()),
@@ -105,7 +116,11 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
 #[cfg(not(unix))]
 pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
     let is_read_only = dir.metadata(path)?.permissions().readonly();
-    if is_read_only { Err(OverwriteError::NotWritable.into()) } else { Ok(()) }
+    if is_read_only {
+        Err(OverwriteError::NotWritable.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Gives `new` the mode, group, ACL and extended attributes of the file at `path`, whose metadata is `old`.
@@ -114,12 +129,18 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
 ///
 /// Fails if the ACL cannot be kept, or a group that has permissions of its own.
 #[cfg(unix)]
-pub(crate) fn keep_attributes(dir: &Dir, path: &Path, old: &Metadata, new: &File) -> io::Result<()> {
+pub(crate) fn keep_attributes(
+    dir: &Dir,
+    path: &Path,
+    old: &Metadata,
+    new: &File,
+) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 
     use cap_std::fs::MetadataExt as _;
 
-    let is_group_lost = new.metadata()?.gid() != old.gid() && fchown(new, None, Some(old.gid())).is_err();
+    let is_group_lost =
+        new.metadata()?.gid() != old.gid() && fchown(new, None, Some(old.gid())).is_err();
     // The mode comes first, because changing it rewrites an NFSv4 ACL.
     new.set_permissions(permissions_without_setuid(old).into_std(new)?)?;
     let acl = copy_extended_attributes(dir, path, new)?;
@@ -133,14 +154,18 @@ pub(crate) fn keep_attributes(dir: &Dir, path: &Path, old: &Metadata, new: &File
         return Err(OverwriteError::ForeignGroup(old.gid()).into());
     }
     // `chown -R USER` leaves root's group, and root needs no permissions. The agent's group must not gain them.
-    new.set_permissions(std::fs::Permissions::from_mode((old.mode() & 0o707) | (other_permissions << 3)))
+    new.set_permissions(std::fs::Permissions::from_mode(
+        (old.mode() & 0o707) | (other_permissions << 3),
+    ))
 }
 
 /// Gives `new` the owner of the file that it replaces, which only a privileged agent can do. Call this last,
 /// because the agent may then be unable to set the file's time and attributes.
 #[cfg(unix)]
 pub(crate) fn keep_owner(old: &Metadata, new: &File) {
-    if let Err(error) = std::os::unix::fs::fchown(new, Some(cap_std::fs::MetadataExt::uid(old)), None) {
+    if let Err(error) =
+        std::os::unix::fs::fchown(new, Some(cap_std::fs::MetadataExt::uid(old)), None)
+    {
         tracing::debug!(%error, "failed to keep the owner of an overwritten file");
     }
 }
@@ -174,14 +199,21 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
     };
 
     const POSIX_ACL: &str = "system.posix_acl_access";
-    const OTHER_ACCESS_CONTROLS: [&str; 3] = ["system.nfs4_acl", "security.NTACL", "security.selinux"];
+    const OTHER_ACCESS_CONTROLS: [&str; 3] =
+        ["system.nfs4_acl", "security.NTACL", "security.selinux"];
     /// Linux's limit for a value and for the list of names, in bytes.
     const MAX_SIZE: usize = 64 << 10;
 
     // The file may be write-only, or may have just been replaced by a pipe.
     let open = |is_write: bool| {
         let flags = OFlags::NONBLOCK.bits().cast_signed();
-        dir.open_with(path, OpenOptions::new().read(!is_write).write(is_write).custom_flags(flags))
+        dir.open_with(
+            path,
+            OpenOptions::new()
+                .read(!is_write)
+                .write(is_write)
+                .custom_flags(flags),
+        )
     };
     let old = match open(false).or_else(|_| open(true)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -198,7 +230,9 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
     let _ = fremovexattr(new, POSIX_ACL);
     for name in names[..length].split(|byte| *byte == 0) {
         let is_kept = name.starts_with(b"user.") && name != super::S3_METADATA_ATTRIBUTE.as_bytes()
-            || OTHER_ACCESS_CONTROLS.iter().any(|kept| name == kept.as_bytes());
+            || OTHER_ACCESS_CONTROLS
+                .iter()
+                .any(|kept| name == kept.as_bytes());
         if name == POSIX_ACL.as_bytes() {
             let length = fgetxattr(&old, name, &mut value)?;
             acl = value[..length].to_vec();

@@ -40,11 +40,18 @@ impl FolderConfig {
     /// protected path counts too, because a caller could replace it.
     pub fn check_overlap(&self) -> Result<(), OverlapError> {
         let root = resolve_symlinks(&self.path, &mut Vec::new());
-        for protected in self.protected.iter().filter(|protected| self.writable || !protected.is_public) {
+        for protected in self
+            .protected
+            .iter()
+            .filter(|protected| self.writable || !protected.is_public)
+        {
             let mut links = Vec::new();
             let real = resolve_symlinks(&protected.path, &mut links);
             let mut link_dirs = links.iter().filter_map(|link| link.parent());
-            if contains(&root, &real) || contains(&real, &root) || link_dirs.any(|dir| contains(&root, dir)) {
+            if contains(&root, &real)
+                || contains(&real, &root)
+                || link_dirs.any(|dir| contains(&root, dir))
+            {
                 return Err(OverlapError(protected.clone()));
             }
         }
@@ -56,7 +63,10 @@ impl FolderConfig {
 /// `links`.
 fn resolve_symlinks(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
     let mut real = PathBuf::new();
-    for component in path::absolute(path).unwrap_or_else(|_| path.to_owned()).components() {
+    for component in path::absolute(path)
+        .unwrap_or_else(|_| path.to_owned())
+        .components()
+    {
         if component == Component::ParentDir {
             real.pop();
             continue;
@@ -76,14 +86,17 @@ fn resolve_symlinks(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
 /// Whether `path` is `dir` or is inside it. Both must be resolved.
 fn contains(dir: &Path, path: &Path) -> bool {
     let id = file_id(dir);
-    path.starts_with(dir) || id.is_some() && path.ancestors().any(|ancestor| file_id(ancestor) == id)
+    path.starts_with(dir)
+        || id.is_some() && path.ancestors().any(|ancestor| file_id(ancestor) == id)
 }
 
 /// Returns a file's device and inode numbers, which identify it whichever path is used to reach it.
 #[cfg(unix)]
 fn file_id(path: &Path) -> Option<(u64, u64)> {
     use std::os::unix::fs::MetadataExt;
-    fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+    fs::metadata(path)
+        .ok()
+        .map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 #[cfg(not(unix))]
@@ -114,8 +127,17 @@ mod tests {
             symlink(target, at(link)).unwrap();
         }
         let overlaps = |folder: &str, write: bool, path: &str, is_public: bool| {
-            let protected = vec![ProtectedPath { description: String::new(), path: at(path), is_public }];
-            FolderConfig { protected, ..folder_config(&at(folder), write) }.check_overlap().is_err()
+            let protected = vec![ProtectedPath {
+                description: String::new(),
+                path: at(path),
+                is_public,
+            }];
+            FolderConfig {
+                protected,
+                ..folder_config(&at(folder), write)
+            }
+            .check_overlap()
+            .is_err()
         };
         for (folder, path, expected) in [
             ("share", "share", true),
@@ -129,8 +151,15 @@ mod tests {
             ("share", "etc/key", false),
             ("share", "etc/loop", false),
         ] {
-            assert_eq!(overlaps(folder, false, path, false), expected, "{folder} {path}");
+            assert_eq!(
+                overlaps(folder, false, path, false),
+                expected,
+                "{folder} {path}"
+            );
         }
-        assert!(overlaps("share", true, "share/tool", true) && !overlaps("share", false, "share/tool", true));
+        assert!(
+            overlaps("share", true, "share/tool", true)
+                && !overlaps("share", false, "share/tool", true)
+        );
     }
 }

@@ -100,13 +100,21 @@ async fn route(
     let (head, body) = request.into_parts();
     let text = |text: &str| {
         let text = percent_decode_str(text).decode_utf8();
-        text.map(String::from).map_err(|_| S3Error::invalid_argument("object keys must be valid UTF-8"))
+        text.map(String::from)
+            .map_err(|_| S3Error::invalid_argument("object keys must be valid UTF-8"))
     };
     let path = path.trim_start_matches('/');
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-    let query = head.uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
+    let query = head
+        .uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|part| !part.is_empty());
     let query = query.map(|part| part.split_once('=').unwrap_or((part, "")));
-    let query: Result<_, S3Error> = query.map(|(name, value)| Ok((text(name)?, text(value)?))).collect();
+    let query: Result<_, S3Error> = query
+        .map(|(name, value)| Ok((text(name)?, text(value)?)))
+        .collect();
     let request = S3Request {
         method: head.method,
         bucket: text(bucket)?,
@@ -118,7 +126,12 @@ async fn route(
     request.reject_unsupported_headers()?;
     let resource = String::from_utf8_lossy(bucket_names[0]);
     if request.bucket.is_empty() {
-        request.allow_only_parameters(&["max-buckets", "prefix", "continuation-token", "bucket-region"])?;
+        request.allow_only_parameters(&[
+            "max-buckets",
+            "prefix",
+            "continuation-token",
+            "bucket-region",
+        ])?;
         return list_buckets(&folder.fs, &resource).await;
     }
     if !bucket_names.contains(&request.bucket.as_bytes()) {
@@ -134,13 +147,19 @@ async fn route(
     }
 }
 
-async fn route_bucket_request(folder: &FolderHandler, request: S3Request, body: S3Body) -> S3Result {
+async fn route_bucket_request(
+    folder: &FolderHandler,
+    request: S3Request,
+    body: S3Body,
+) -> S3Result {
     let has = |name: &str| request.query.contains_key(name);
     match request.method {
         Method::HEAD => {
             request.allow_only_parameters(&[])?;
             let mut response = empty_response(StatusCode::OK);
-            response.headers_mut().insert("x-amz-bucket-region", HeaderValue::from_static(REGION));
+            response
+                .headers_mut()
+                .insert("x-amz-bucket-region", HeaderValue::from_static(REGION));
             Ok(response)
         }
         // `CreateBucket` succeeds without effect, because some clients call it before writing.
@@ -154,23 +173,33 @@ async fn route_bucket_request(folder: &FolderHandler, request: S3Request, body: 
             );
             Ok(response)
         }
-        Method::GET if has("location") => Ok(xml_response(XmlWriter::new("LocationConstraint").finish())),
-        Method::GET if has("versioning") => {
-            Ok(xml_response(XmlWriter::new("VersioningConfiguration").finish()))
+        Method::GET if has("location") => {
+            Ok(xml_response(XmlWriter::new("LocationConstraint").finish()))
         }
+        Method::GET if has("versioning") => Ok(xml_response(
+            XmlWriter::new("VersioningConfiguration").finish(),
+        )),
         Method::GET if has("uploads") => multipart::list_uploads(&folder.fs, &request).await,
         Method::GET => list_objects(&folder.fs, &request).await,
         Method::POST if has("delete") => objects::delete_objects(&folder.fs, body).await,
         Method::DELETE => {
             request.allow_only_parameters(&[])?;
-            let message = "this bucket is a Warren folder resource and cannot be deleted through the S3 API";
+            let message =
+                "this bucket is a Warren folder resource and cannot be deleted through the S3 API";
             Err(S3Error::new(StatusCode::FORBIDDEN, "AccessDenied", message))
         }
-        _ => Err(S3Error::not_implemented(format!("unsupported bucket operation ({})", request.method))),
+        _ => Err(S3Error::not_implemented(format!(
+            "unsupported bucket operation ({})",
+            request.method
+        ))),
     }
 }
 
-async fn route_object_request(folder: &FolderHandler, request: S3Request, body: S3Body) -> S3Result {
+async fn route_object_request(
+    folder: &FolderHandler,
+    request: S3Request,
+    body: S3Body,
+) -> S3Result {
     let fs = &folder.fs;
     let upload = request.query.get("uploadId").cloned();
     let is_copy = request.headers.contains_key("x-amz-copy-source");
@@ -191,19 +220,29 @@ async fn route_object_request(folder: &FolderHandler, request: S3Request, body: 
             objects::delete_object(
                 fs,
                 &request.key,
-                request.headers.get(header::IF_MATCH).map(objects::etag_text),
+                request
+                    .headers
+                    .get(header::IF_MATCH)
+                    .map(objects::etag_text),
             )
             .await?;
             Ok(empty_response(StatusCode::NO_CONTENT))
         }
-        _ => Err(S3Error::not_implemented(format!("unsupported object operation ({})", request.method))),
+        _ => Err(S3Error::not_implemented(format!(
+            "unsupported object operation ({})",
+            request.method
+        ))),
     }
 }
 
 impl FolderFs {
     fn check_writable(&self) -> Result<(), S3Error> {
         let message = "this folder is configured as read-only on the agent";
-        if self.writable { Ok(()) } else { Err(S3Error::new(StatusCode::FORBIDDEN, "AccessDenied", message)) }
+        if self.writable {
+            Ok(())
+        } else {
+            Err(S3Error::new(StatusCode::FORBIDDEN, "AccessDenied", message))
+        }
     }
 }
 
@@ -211,8 +250,15 @@ impl S3Request {
     /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example, would
     /// overwrite the object.
     fn allow_only_parameters(&self, names: &[&str]) -> Result<(), S3Error> {
-        let other = self.query.keys().find(|name| *name != "x-id" && !names.contains(&name.as_str()));
-        other.map_or(Ok(()), |name| Err(S3Error::not_implemented(format!("`{name}` is not supported"))))
+        let other = self
+            .query
+            .keys()
+            .find(|name| *name != "x-id" && !names.contains(&name.as_str()));
+        other.map_or(Ok(()), |name| {
+            Err(S3Error::not_implemented(format!(
+                "`{name}` is not supported"
+            )))
+        })
     }
 
     /// Rejects headers that request a feature the client would then rely on, such as encryption or object
@@ -228,22 +274,32 @@ impl S3Request {
         ];
         let is_unsupported = |name: &&HeaderName| {
             name.as_str() == "x-amz-tagging"
-                || UNSUPPORTED_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix))
+                || UNSUPPORTED_PREFIXES
+                    .iter()
+                    .any(|prefix| name.as_str().starts_with(prefix))
         };
         if let Some(name) = self.headers.keys().find(is_unsupported) {
-            return Err(S3Error::not_implemented(format!("`{name}` is not supported")));
+            return Err(S3Error::not_implemented(format!(
+                "`{name}` is not supported"
+            )));
         }
         match self.header("x-amz-acl") {
             None | Some("private" | "bucket-owner-full-control") => Ok(()),
             Some(acl) => {
-                let message = format!("ACL `{acl}` is not supported; access is controlled by caller tokens");
-                Err(S3Error::bad_request("AccessControlListNotSupported", message))
+                let message =
+                    format!("ACL `{acl}` is not supported; access is controlled by caller tokens");
+                Err(S3Error::bad_request(
+                    "AccessControlListNotSupported",
+                    message,
+                ))
             }
         }
     }
 
     fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok())
+        self.headers
+            .get(name)
+            .and_then(|value| str::from_utf8(value.as_bytes()).ok())
     }
 
     fn parameter(&self, name: &str) -> &str {
@@ -256,7 +312,9 @@ impl S3Request {
             "" => Ok(MAX_PAGE_SIZE),
             count => match count.parse::<usize>() {
                 Ok(count) => Ok(count.min(MAX_PAGE_SIZE)),
-                Err(_) => Err(S3Error::invalid_argument(format!("`{name}` must be a non-negative integer"))),
+                Err(_) => Err(S3Error::invalid_argument(format!(
+                    "`{name}` must be a non-negative integer"
+                ))),
             },
         }
     }
@@ -296,7 +354,9 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
         "" => false,
         "/" => true,
         other => {
-            return Err(S3Error::not_implemented(format!("delimiter `{other}` is not supported; use `/`")));
+            return Err(S3Error::not_implemented(format!(
+                "delimiter `{other}` is not supported; use `/`"
+            )));
         }
     };
     // The continuation token is the hex-encoded last key, so it needs no escaping.
@@ -305,7 +365,9 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
         (false, _) => request.parameter("marker").to_owned(),
         (true, "") => request.parameter("start-after").to_owned(),
         (true, token) => {
-            let key = hex::decode(token).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+            let key = hex::decode(token)
+                .ok()
+                .and_then(|bytes| String::from_utf8(bytes).ok());
             key.ok_or_else(|| S3Error::invalid_argument("invalid continuation token"))?
         }
     };
@@ -322,10 +384,18 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
         remove_abandoned: fs.writable,
         canceled,
     };
-    let page = fs.run_blocking_at(".".into(), move |dir, _| Ok(list::list_page(dir, &query))).await??;
+    let page = fs
+        .run_blocking_at(".".into(), move |dir, _| Ok(list::list_page(dir, &query)))
+        .await??;
 
     let is_encoded = request.parameter("encoding-type") == "url";
-    let name = |text: &str| if is_encoded { percent_encode_object_key(text) } else { text.to_owned() };
+    let name = |text: &str| {
+        if is_encoded {
+            percent_encode_object_key(text)
+        } else {
+            text.to_owned()
+        }
+    };
     let mut result = XmlWriter::new("ListBucketResult")
         .with_element("Name", &request.bucket)
         .with_element("Prefix", name(&prefix));
@@ -337,7 +407,11 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
     }
     result.add_element("MaxKeys", max);
     result.add_element("IsTruncated", page.is_truncated);
-    let last = page.entries.last().map(|(key, _)| key.clone()).filter(|_| page.is_truncated);
+    let last = page
+        .entries
+        .last()
+        .map(|(key, _)| key.clone())
+        .filter(|_| page.is_truncated);
     if is_v2 {
         result.add_element("KeyCount", page.entries.len());
         if !token.is_empty() {
@@ -361,7 +435,9 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
                 file.add_element("Size", info.length);
                 file.add_element("StorageClass", "STANDARD");
             }),
-            None => result.add_nested("CommonPrefixes", |folder| folder.add_key("Prefix", &name(key))),
+            None => result.add_nested("CommonPrefixes", |folder| {
+                folder.add_key("Prefix", &name(key))
+            }),
         }
     }
     Ok(xml_response(result.finish()))
@@ -371,7 +447,9 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
 async fn run_blocking<T: Send + 'static>(
     task: impl FnOnce() -> Result<T, S3Error> + Send + 'static,
 ) -> Result<T, S3Error> {
-    spawn_blocking(task).await.map_err(|_| S3Error::from(io::Error::other("the operation was aborted")))?
+    spawn_blocking(task)
+        .await
+        .map_err(|_| S3Error::from(io::Error::other("the operation was aborted")))?
 }
 
 /// Sets a response header, unless `value` is not a valid header value.
@@ -389,15 +467,23 @@ fn empty_response(status: StatusCode) -> FolderResponse {
 
 /// Creates an XML response, adding the XML declaration if `text` lacks one.
 fn xml_response(text: String) -> FolderResponse {
-    let text =
-        if text.is_empty() || text.starts_with("<?xml") { text } else { XML_DECLARATION.to_owned() + &text };
+    let text = if text.is_empty() || text.starts_with("<?xml") {
+        text
+    } else {
+        XML_DECLARATION.to_owned() + &text
+    };
     let mut response = Response::new(full_body(text.into()));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/xml"),
+    );
     response
 }
 
 fn full_body(bytes: Bytes) -> http_body_util::combinators::UnsyncBoxBody<Bytes, io::Error> {
-    Full::new(bytes).map_err(|never: Infallible| match never {}).boxed_unsync()
+    Full::new(bytes)
+        .map_err(|never: Infallible| match never {})
+        .boxed_unsync()
 }
 
 /// Responds with the XML result of a slow operation. Like S3, this sends whitespace to keep the connection
@@ -406,7 +492,12 @@ async fn respond_with_keepalive(
     fs: &FolderFs,
     task: impl Future<Output = Result<String, S3Error>> + Send + 'static,
 ) -> S3Result {
-    let permit = fs.shared.copy_permits.clone().try_acquire_owned().map_err(|_| S3Error::slow_down())?;
+    let permit = fs
+        .shared
+        .copy_permits
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| S3Error::slow_down())?;
     // The operation continues if the caller disconnects, because the caller will retry.
     let mut task = tokio::spawn(async move {
         let outcome = task.await;
@@ -427,12 +518,17 @@ async fn respond_with_keepalive(
         };
         let text = outcome.map_err(aborted).flatten().unwrap_or_else(|error| {
             let xml = s3::error_xml(error.code, &error.message, "", "");
-            xml.strip_prefix(XML_DECLARATION).map(str::to_owned).unwrap_or(xml)
+            xml.strip_prefix(XML_DECLARATION)
+                .map(str::to_owned)
+                .unwrap_or(xml)
         });
         Some((text, (None, false)))
     });
     let chunks = stream::StreamExt::map(chunks, |text| Ok(Frame::data(Bytes::from(text))));
     let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/xml"),
+    );
     Ok(response)
 }

@@ -29,13 +29,22 @@ impl TempFile {
         let file = dir.open_with(&temp_path, OpenOptions::new().write(true).create_new(true))?;
         Ok((
             file.into_std(),
-            Self { dir, temp_path, destination: path.to_owned(), replaced: None, is_renamed: false },
+            Self {
+                dir,
+                temp_path,
+                destination: path.to_owned(),
+                replaced: None,
+                is_renamed: false,
+            },
         ))
     }
 
     /// Creates a temporary file for a caller's write to `path`, following the rules in [`overwrite`]. If `path`
     /// is a symbolic link, the destination is its target.
-    pub(crate) fn create_for_upload(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
+    pub(crate) fn create_for_upload(
+        dir: Arc<Dir>,
+        path: &Path,
+    ) -> io::Result<(std::fs::File, Self)> {
         let Some((path, existing)) = overwrite::find_writable_file(&dir, path)? else {
             return Self::create(dir, path);
         };
@@ -63,7 +72,8 @@ impl TempFile {
         if let Some((replaced, file)) = self.replaced.take() {
             overwrite::keep_owner(&replaced, &file);
         }
-        self.dir.rename(&self.temp_path, &self.dir, &self.destination)?;
+        self.dir
+            .rename(&self.temp_path, &self.dir, &self.destination)?;
         self.is_renamed = true;
         Ok(())
     }
@@ -71,7 +81,10 @@ impl TempFile {
     /// Moves the file into place, failing with `AlreadyExists` if the destination exists.
     pub(crate) fn rename_if_absent(mut self) -> io::Result<()> {
         // Linking is atomic, even between agents: of two concurrent attempts, one fails.
-        match self.dir.hard_link(&self.temp_path, &self.dir, &self.destination) {
+        match self
+            .dir
+            .hard_link(&self.temp_path, &self.dir, &self.destination)
+        {
             Ok(()) => {
                 // Removing a link changes the file's ETag, so it cannot be left to the background.
                 self.is_renamed = self.dir.remove_file(&self.temp_path).is_ok();
@@ -98,7 +111,9 @@ pub(crate) fn permissions_without_setuid(existing: &Metadata) -> Permissions {
 }
 
 pub(crate) fn parent_or_dot(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// Syncs the parent directory of `path`, so that a rename survives a power failure.
@@ -107,11 +122,15 @@ pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
     if cfg!(windows) {
         return Ok(());
     }
-    dir.open(parent_or_dot(path)).and_then(|parent| parent.sync_all()).or_else(|error| match error.kind() {
-        // Some file systems cannot sync directories, and some directories are writable but not readable.
-        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied => Ok(()),
-        _ => Err(error),
-    })
+    dir.open(parent_or_dot(path))
+        .and_then(|parent| parent.sync_all())
+        .or_else(|error| match error.kind() {
+            // Some file systems cannot sync directories, and some directories are writable but not readable.
+            io::ErrorKind::InvalidInput
+            | io::ErrorKind::Unsupported
+            | io::ErrorKind::PermissionDenied => Ok(()),
+            _ => Err(error),
+        })
 }
 
 impl Drop for TempFile {

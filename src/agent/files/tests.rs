@@ -21,7 +21,14 @@ pub(crate) async fn send_request(
     path: &str,
     body: &str,
 ) -> (StatusCode, String) {
-    send_request_to(folder.create_handler(Arc::default()).unwrap(), method, path, &[], body).await
+    send_request_to(
+        folder.create_handler(Arc::default()).unwrap(),
+        method,
+        path,
+        &[],
+        body,
+    )
+    .await
 }
 
 pub(crate) async fn send_request_to(
@@ -36,13 +43,21 @@ pub(crate) async fn send_request_to(
         async move { Ok::<_, Infallible>(handler.handle("drop", request).await) }
     });
     let (connection, server_io) = tokio::io::duplex(256 << 10);
-    let serving = server::conn::http1::Builder::new().serve_connection(TokioIo::new(server_io), service);
+    let serving =
+        server::conn::http1::Builder::new().serve_connection(TokioIo::new(server_io), service);
     tokio::spawn(async move { drop(serving.await) });
     let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
     let connection = tokio::spawn(connection);
-    let request = Request::builder().method(method).uri(path).header(BUCKET_HEADER, "drop");
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(BUCKET_HEADER, "drop");
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
+    let request = request
+        .body(Full::new(Bytes::from(body.to_owned())))
+        .unwrap();
     let response = sender.send_request(request).await.unwrap();
     let status = response.status();
     let text = response.into_body().collect().await.unwrap().to_bytes();
@@ -52,7 +67,12 @@ pub(crate) async fn send_request_to(
 }
 
 pub(crate) fn folder_config(path: &Path, writable: bool) -> FolderConfig {
-    FolderConfig { path: path.to_owned(), writable, limits: WriteLimits::default(), protected: Vec::new() }
+    FolderConfig {
+        path: path.to_owned(),
+        writable,
+        limits: WriteLimits::default(),
+        protected: Vec::new(),
+    }
 }
 
 async fn request_status(
@@ -62,14 +82,25 @@ async fn request_status(
     headers: &[(&str, &str)],
     body: &str,
 ) -> u16 {
-    send_request_to(folder.create_handler(Arc::default()).unwrap(), method, path, headers, body)
-        .await
-        .0
-        .as_u16()
+    send_request_to(
+        folder.create_handler(Arc::default()).unwrap(),
+        method,
+        path,
+        headers,
+        body,
+    )
+    .await
+    .0
+    .as_u16()
 }
 
 pub(crate) fn text_after<'a>(text: &'a str, marker: &str) -> &'a str {
-    text.split_once(marker).unwrap_or_else(|| panic!("{text}")).1.split('<').next().unwrap()
+    text.split_once(marker)
+        .unwrap_or_else(|| panic!("{text}"))
+        .1
+        .split('<')
+        .next()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -82,7 +113,10 @@ async fn lock_blocks_other_callers_unicode_variants_and_s3() {
         lock_status == StatusCode::CREATED && text.contains(">Ann<") && text.contains("Second-"),
         "{text}"
     );
-    let token = format!("<opaquelocktoken:{}>", text_after(&text, "opaquelocktoken:"));
+    let token = format!(
+        "<opaquelocktoken:{}>",
+        text_after(&text, "opaquelocktoken:")
+    );
     let condition = format!("({token})");
     let key = format!("{PATH_PREFIX}/drop{path}");
     let if_header = ("if", &*condition);
@@ -109,7 +143,14 @@ async fn lock_blocks_other_callers_unicode_variants_and_s3() {
         );
     }
     assert_eq!(
-        request_status(&folder, "LOCK", path, &[], &LOCK_BODY.replace("Ann", &"n".repeat(2_000))).await,
+        request_status(
+            &folder,
+            "LOCK",
+            path,
+            &[],
+            &LOCK_BODY.replace("Ann", &"n".repeat(2_000))
+        )
+        .await,
         413
     );
 }
@@ -119,7 +160,8 @@ async fn concurrent_lock_requests_have_one_winner() {
     let temp = tempfile::tempdir().unwrap();
     let folder = folder_config(temp.path(), true);
     fs::write(temp.path().join("a"), "").unwrap();
-    let mut statuses = join_all((0..6).map(|_| request_status(&folder, "LOCK", "/a", &[], LOCK_BODY))).await;
+    let mut statuses =
+        join_all((0..6).map(|_| request_status(&folder, "LOCK", "/a", &[], LOCK_BODY))).await;
     statuses.sort_unstable();
     assert_eq!(statuses, [200, 423, 423, 423, 423, 423]);
 }
@@ -129,10 +171,20 @@ async fn lock_blocks_upload_already_in_progress() {
     let temp = tempfile::tempdir().unwrap();
     let folder = folder_config(temp.path(), true);
     let inner = folder.create_handler(Arc::default()).unwrap().fs;
-    let options = DavOptions { write: true, truncate: true, ..DavOptions::default() };
-    let mut upload = inner.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
+    let options = DavOptions {
+        write: true,
+        truncate: true,
+        ..DavOptions::default()
+    };
+    let mut upload = inner
+        .open(&DavPath::new("/a").unwrap(), options)
+        .await
+        .unwrap();
     upload.write_bytes("late".into()).await.unwrap();
-    assert_eq!(request_status(&folder, "LOCK", "/a", &[], LOCK_BODY).await, 201);
+    assert_eq!(
+        request_status(&folder, "LOCK", "/a", &[], LOCK_BODY).await,
+        201
+    );
     assert!(upload.flush().await.is_err());
     assert_eq!(fs::read(temp.path().join("a")).unwrap(), b"");
 }
@@ -148,22 +200,48 @@ async fn all_write_methods_enforce_limits() {
     let upload = format!("{key}?uploadId={}", text_after(&initiated, "<UploadId>"));
     let part = |number: usize| format!("{upload}&partNumber={number}");
     for number in [1, 2] {
-        assert_eq!(request_status(&unlimited, "PUT", &part(number), &[], "123").await, 200);
+        assert_eq!(
+            request_status(&unlimited, "PUT", &part(number), &[], "123").await,
+            200
+        );
     }
     let (_, parts) = send_request(&unlimited, "GET", &upload, "").await;
     for (max_file_size, min_free_space, by_dav, by_s3) in
         [(Some(5), None, 413, 400), (None, Some(u64::MAX), 507, 507)]
     {
-        let folder =
-            FolderConfig { limits: WriteLimits { max_file_size, min_free_space }, ..unlimited.clone() };
+        let folder = FolderConfig {
+            limits: WriteLimits {
+                max_file_size,
+                min_free_space,
+            },
+            ..unlimited.clone()
+        };
         for (method, path, headers, body, expected) in [
             ("PUT", "/new", &[][..], "123456", by_dav),
-            ("PUT", "/new", &[("transfer-encoding", "chunked")], "123456", by_dav),
+            (
+                "PUT",
+                "/new",
+                &[("transfer-encoding", "chunked")],
+                "123456",
+                by_dav,
+            ),
             ("COPY", "/old", &[("destination", "/new")], "", by_dav),
             ("PUT", &key, &[], "123456", by_s3),
-            ("PUT", &key, &[("x-amz-copy-source", "/drop/old")], "", by_s3),
+            (
+                "PUT",
+                &key,
+                &[("x-amz-copy-source", "/drop/old")],
+                "",
+                by_s3,
+            ),
             ("PUT", &part(3), &[], "123456", by_s3),
-            ("PUT", &part(3), &[("x-amz-copy-source", "/drop/old")], "", by_s3),
+            (
+                "PUT",
+                &part(3),
+                &[("x-amz-copy-source", "/drop/old")],
+                "",
+                by_s3,
+            ),
             ("POST", &upload, &[], &parts, by_s3),
         ] {
             assert_eq!(
@@ -175,7 +253,10 @@ async fn all_write_methods_enforce_limits() {
         }
     }
     let full = FolderConfig {
-        limits: WriteLimits { max_file_size: None, min_free_space: Some(u64::MAX) },
+        limits: WriteLimits {
+            max_file_size: None,
+            min_free_space: Some(u64::MAX),
+        },
         ..unlimited.clone()
     };
     for (method, path) in [
@@ -184,13 +265,28 @@ async fn all_write_methods_enforce_limits() {
         ("PUT", format!("{key}/a")),
         ("POST", format!("{key}?uploads")),
     ] {
-        assert_eq!(request_status(&full, method, &path, &[], "").await, 507, "{path}");
+        assert_eq!(
+            request_status(&full, method, &path, &[], "").await,
+            507,
+            "{path}"
+        );
         assert!(!temp.path().join("new").exists());
     }
-    let enough =
-        FolderConfig { limits: WriteLimits { max_file_size: Some(6), min_free_space: Some(1) }, ..unlimited };
-    assert_eq!(request_status(&enough, "POST", &upload, &[], &parts).await, 200);
-    assert_eq!(request_status(&enough, "PUT", "/new", &[], "123456").await, 204);
+    let enough = FolderConfig {
+        limits: WriteLimits {
+            max_file_size: Some(6),
+            min_free_space: Some(1),
+        },
+        ..unlimited
+    };
+    assert_eq!(
+        request_status(&enough, "POST", &upload, &[], &parts).await,
+        200
+    );
+    assert_eq!(
+        request_status(&enough, "PUT", "/new", &[], "123456").await,
+        204
+    );
 }
 
 #[tokio::test]
@@ -199,7 +295,8 @@ async fn listing_removes_abandoned_temp_files() {
     let write = |name: &str, age: u64| {
         let file = fs::File::create(folder.path().join(name)).unwrap();
         let time = SystemTime::now() - Duration::from_secs(age);
-        file.set_times(fs::FileTimes::new().set_modified(time).set_accessed(time)).unwrap();
+        file.set_times(fs::FileTimes::new().set_modified(time).set_accessed(time))
+            .unwrap();
     };
     write(".warren-part-old", 90_000);
     write(".warren-part-new", 60);
@@ -212,7 +309,10 @@ async fn listing_removes_abandoned_temp_files() {
     };
     let root = DavPath::new("/").unwrap();
     for (may_write, remaining) in [
-        (false, [".warren-part-new", ".warren-part-old", "bill.pdf"].as_slice()),
+        (
+            false,
+            [".warren-part-new", ".warren-part-old", "bill.pdf"].as_slice(),
+        ),
         (true, &[".warren-part-new", "bill.pdf"]),
     ] {
         let config = folder_config(folder.path(), may_write);
@@ -225,10 +325,19 @@ async fn listing_removes_abandoned_temp_files() {
 #[tokio::test]
 async fn listing_keeps_an_upload_that_has_just_been_given_an_old_time() {
     let temp = tempfile::tempdir().unwrap();
-    let inner = folder_config(temp.path(), true).create_handler(Arc::default()).unwrap().fs;
+    let inner = folder_config(temp.path(), true)
+        .create_handler(Arc::default())
+        .unwrap()
+        .fs;
     let (_, upload) = TempFile::create(inner.dir.clone(), Path::new("a")).unwrap();
     modified_time::set_for_upload(&inner.dir, &upload.temp_path, SystemTime::UNIX_EPOCH);
-    assert!(inner.list_dir(&DavPath::new("/").unwrap()).await.unwrap().is_empty());
+    assert!(
+        inner
+            .list_dir(&DavPath::new("/").unwrap())
+            .await
+            .unwrap()
+            .is_empty()
+    );
     upload.persist().unwrap();
 }
 
@@ -240,11 +349,18 @@ async fn upload_with_a_wrong_checksum_keeps_the_old_file() {
     for header in [
         ("content-md5", "kAFQmDzST7DWlj99KOF/cg=="),
         ("oc-checksum", "MD5:900150983cd24fb0d6963f7d28e17f72"),
-        ("oc-checksum", "ADLER32:024d0127 SHA1:A9993E364706816ABA3E25717850C26C9CD0D89D"),
+        (
+            "oc-checksum",
+            "ADLER32:024d0127 SHA1:A9993E364706816ABA3E25717850C26C9CD0D89D",
+        ),
     ] {
         fs::write(&file, "old").unwrap();
         for (body, status, content) in [("abd", 400, "old"), ("abc", 204, "abc")] {
-            assert_eq!(request_status(&folder, "PUT", "/a", &[header], body).await, status, "{header:?}");
+            assert_eq!(
+                request_status(&folder, "PUT", "/a", &[header], body).await,
+                status,
+                "{header:?}"
+            );
             assert_eq!(fs::read_to_string(&file).unwrap(), content);
         }
     }
@@ -254,9 +370,18 @@ async fn upload_with_a_wrong_checksum_keeps_the_old_file() {
 async fn download_fails_if_the_file_is_truncated() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("a"), "content").unwrap();
-    let inner = folder_config(temp.path(), false).create_handler(Arc::default()).unwrap().fs;
-    let options = DavOptions { read: true, ..DavOptions::default() };
-    let mut download = inner.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
+    let inner = folder_config(temp.path(), false)
+        .create_handler(Arc::default())
+        .unwrap()
+        .fs;
+    let options = DavOptions {
+        read: true,
+        ..DavOptions::default()
+    };
+    let mut download = inner
+        .open(&DavPath::new("/a").unwrap(), options)
+        .await
+        .unwrap();
     fs::write(temp.path().join("a"), "").unwrap();
     assert!(download.read_bytes(7).await.is_err());
 }
@@ -271,7 +396,11 @@ async fn unreadable_directory_is_not_listed_as_empty() {
     write_files(temp.path(), &[("closed/a", "1")]);
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o100)).unwrap();
     // Root can read the directory regardless of its mode.
-    let expected = if fs::read_dir(&closed).is_err() { 403 } else { 207 };
+    let expected = if fs::read_dir(&closed).is_err() {
+        403
+    } else {
+        207
+    };
     let status = request_status(&folder, "PROPFIND", "/closed/", &[("depth", "1")], "").await;
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
     assert_eq!(status, expected);
@@ -288,19 +417,40 @@ async fn proppatch_sets_the_modification_time_or_changes_nothing() {
     for path in ["d/a", "d"] {
         for (properties, status, expected_s) in [
             ("<lastmodified>7</lastmodified>", "200", 7),
-            ("<getlastmodified>Thu, 01 Jan 1970 00:00:08 GMT</getlastmodified>", "200", 8),
+            (
+                "<getlastmodified>Thu, 01 Jan 1970 00:00:08 GMT</getlastmodified>",
+                "200",
+                8,
+            ),
             (windows, "200", 9),
             ("<lastmodified>soon</lastmodified>", "409", 9),
-            ("<lastmodified>10</lastmodified><getetag>x</getetag>", "424", 9),
+            (
+                "<lastmodified>10</lastmodified><getetag>x</getetag>",
+                "424",
+                9,
+            ),
         ] {
             let body = format!(
                 "<propertyupdate xmlns='DAV:' xmlns:Z='urn:schemas-microsoft-com:'>\
                  <set><prop>{properties}</prop></set></propertyupdate>"
             );
             let (_, text) = send_request(&folder, "PROPPATCH", &format!("/{path}"), &body).await;
-            assert!(text.contains(&format!("HTTP/1.1 {status}")) && !text.contains("warren"), "{text}");
-            let modified = temp.path().join(path).metadata().unwrap().modified().unwrap();
-            assert_eq!(modified, SystemTime::UNIX_EPOCH + Duration::from_secs(expected_s), "{properties}");
+            assert!(
+                text.contains(&format!("HTTP/1.1 {status}")) && !text.contains("warren"),
+                "{text}"
+            );
+            let modified = temp
+                .path()
+                .join(path)
+                .metadata()
+                .unwrap()
+                .modified()
+                .unwrap();
+            assert_eq!(
+                modified,
+                SystemTime::UNIX_EPOCH + Duration::from_secs(expected_s),
+                "{properties}"
+            );
         }
     }
 }
@@ -314,12 +464,31 @@ async fn nfc_and_nfd_names_match_unless_both_exist() {
     let inner = temp.path().join("\u{dc}");
     fs::create_dir(&inner).unwrap();
     fs::write(inner.join("\u{dc}"), "old").unwrap();
-    assert_eq!(request_status(&folder, "PROPFIND", "/U%CC%88/U%CC%88", &[("depth", "0")], "").await, 207);
-    assert_eq!(request_status(&folder, "PUT", "/U%CC%88/U%CC%88", &[], "one").await, 204);
+    assert_eq!(
+        request_status(
+            &folder,
+            "PROPFIND",
+            "/U%CC%88/U%CC%88",
+            &[("depth", "0")],
+            ""
+        )
+        .await,
+        207
+    );
+    assert_eq!(
+        request_status(&folder, "PUT", "/U%CC%88/U%CC%88", &[], "one").await,
+        204
+    );
     assert_eq!(fs::read_dir(&inner).unwrap().count(), 1);
     fs::write(inner.join("U\u{308}"), "two").unwrap();
-    assert_eq!(send_request(&folder, "GET", "/U%CC%88/%C3%9C", "").await.1, "one");
-    assert_eq!(send_request(&folder, "GET", "/%C3%9C/U%CC%88", "").await.1, "two");
+    assert_eq!(
+        send_request(&folder, "GET", "/U%CC%88/%C3%9C", "").await.1,
+        "one"
+    );
+    assert_eq!(
+        send_request(&folder, "GET", "/%C3%9C/U%CC%88", "").await.1,
+        "two"
+    );
 }
 
 #[cfg(unix)]
@@ -331,9 +500,15 @@ async fn written_files_lose_setuid_bit() {
     let files = ["a", "b"].map(|name| temp.path().join(name));
     fs::write(&files[0], "").unwrap();
     fs::set_permissions(&files[0], fs::Permissions::from_mode(0o4750)).unwrap();
-    assert_eq!(request_status(&folder, "COPY", "/a", &[("destination", "/b")], "").await, 201);
+    assert_eq!(
+        request_status(&folder, "COPY", "/a", &[("destination", "/b")], "").await,
+        201
+    );
     assert_eq!(request_status(&folder, "PUT", "/a", &[], "").await, 204);
-    assert_eq!(files.map(|file| file.metadata().unwrap().permissions().mode() & 0o7777), [0o750; 2]);
+    assert_eq!(
+        files.map(|file| file.metadata().unwrap().permissions().mode() & 0o7777),
+        [0o750; 2]
+    );
 }
 
 /// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
@@ -344,8 +519,15 @@ pub(crate) fn snapshot_tree(root: &Path) -> Vec<String> {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
             let path = entry.path();
             let kind = entry.file_type().unwrap();
-            let content = if kind.is_file() { fs::read_to_string(&path).unwrap() } else { String::new() };
-            entries.push(format!("{}={content}", path.strip_prefix(root).unwrap().display()));
+            let content = if kind.is_file() {
+                fs::read_to_string(&path).unwrap()
+            } else {
+                String::new()
+            };
+            entries.push(format!(
+                "{}={content}",
+                path.strip_prefix(root).unwrap().display()
+            ));
             if kind.is_dir() {
                 pending.push(path);
             }
@@ -367,8 +549,21 @@ pub(crate) fn write_files(root: &Path, files: &[(&str, &str)]) {
 #[tokio::test]
 async fn copy_and_move_refuse_overlapping_paths() {
     let root = tempfile::tempdir().unwrap();
-    write_files(root.path(), &[("k/f", "1"), ("k/d/g", "2"), ("\u{dc}/f", "3"), ("other", "4")]);
-    for (link, target) in [("to-k", "k"), ("to-d", "k/d"), ("to-f", "k/f"), ("k/out", "../other")] {
+    write_files(
+        root.path(),
+        &[
+            ("k/f", "1"),
+            ("k/d/g", "2"),
+            ("\u{dc}/f", "3"),
+            ("other", "4"),
+        ],
+    );
+    for (link, target) in [
+        ("to-k", "k"),
+        ("to-d", "k/d"),
+        ("to-f", "k/f"),
+        ("k/out", "../other"),
+    ] {
         std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
     }
     let folder = folder_config(root.path(), true);
@@ -392,7 +587,8 @@ async fn copy_and_move_refuse_overlapping_paths() {
         ("/to-k/out", "/k"),
     ] {
         for method in ["MOVE", "COPY"] {
-            let status = request_status(&folder, method, source, &[("destination", destination)], "").await;
+            let status =
+                request_status(&folder, method, source, &[("destination", destination)], "").await;
             assert_eq!(
                 (status, &snapshot_tree(root.path())),
                 (403, &before),
@@ -409,12 +605,19 @@ async fn deleting_a_symbolic_link_keeps_its_target() {
     write_files(root.path(), &[("data/file", "1")]);
     let folder = folder_config(root.path(), true);
     let before = snapshot_tree(root.path());
-    for (target, path) in
-        [("data", "/link"), ("data", "/link/"), ("data/file", "/link"), ("missing", "/link")]
-    {
+    for (target, path) in [
+        ("data", "/link"),
+        ("data", "/link/"),
+        ("data/file", "/link"),
+        ("missing", "/link"),
+    ] {
         std::os::unix::fs::symlink(target, root.path().join("link")).unwrap();
         let status = request_status(&folder, "DELETE", path, &[], "").await;
-        assert_eq!((status, &snapshot_tree(root.path())), (204, &before), "{path} -> {target}");
+        assert_eq!(
+            (status, &snapshot_tree(root.path())),
+            (204, &before),
+            "{path} -> {target}"
+        );
     }
 }
 
@@ -425,13 +628,27 @@ async fn deleting_a_directory_removes_its_hidden_entries_but_not_their_targets()
     write_files(root.path(), &[("outside/f", "1"), ("folder/kept/f", "2")]);
     let folder = folder_config(&root.path().join("folder"), true);
     let before = snapshot_tree(root.path());
-    write_files(&folder.path, &[("d/e/f", "3"), ("d/.warren-part-1", "4"), ("d/.warren-part-2/new", "5")]);
-    for (link, target) in [("d/e/near", "f"), ("d/inside", "../kept"), ("d/outside", "../../outside")] {
+    write_files(
+        &folder.path,
+        &[
+            ("d/e/f", "3"),
+            ("d/.warren-part-1", "4"),
+            ("d/.warren-part-2/new", "5"),
+        ],
+    );
+    for (link, target) in [
+        ("d/e/near", "f"),
+        ("d/inside", "../kept"),
+        ("d/outside", "../../outside"),
+    ] {
         std::os::unix::fs::symlink(target, folder.path.join(link)).unwrap();
     }
     let _socket = std::os::unix::net::UnixListener::bind(folder.path.join("d/s")).unwrap();
     let full = snapshot_tree(root.path());
-    assert_eq!(request_status(&folder, "DELETE", "/d/", &[("depth", "0")], "").await, 405);
+    assert_eq!(
+        request_status(&folder, "DELETE", "/d/", &[("depth", "0")], "").await,
+        405
+    );
     assert_eq!(snapshot_tree(root.path()), full);
     assert_eq!(request_status(&folder, "DELETE", "/d/", &[], "").await, 204);
     assert_eq!(snapshot_tree(root.path()), before);
@@ -440,10 +657,27 @@ async fn deleting_a_directory_removes_its_hidden_entries_but_not_their_targets()
 #[tokio::test]
 async fn failed_copy_or_move_keeps_the_destination() {
     let root = tempfile::tempdir().unwrap();
-    write_files(root.path(), &[("new/small", "1"), ("new/large", "123456"), ("old/f", "2"), ("locked", "3")]);
-    let limits = WriteLimits { max_file_size: Some(5), min_free_space: None };
-    let folder = FolderConfig { limits, ..folder_config(root.path(), true) };
-    assert_eq!(request_status(&folder, "LOCK", "/locked", &[], LOCK_BODY).await, 200);
+    write_files(
+        root.path(),
+        &[
+            ("new/small", "1"),
+            ("new/large", "123456"),
+            ("old/f", "2"),
+            ("locked", "3"),
+        ],
+    );
+    let limits = WriteLimits {
+        max_file_size: Some(5),
+        min_free_space: None,
+    };
+    let folder = FolderConfig {
+        limits,
+        ..folder_config(root.path(), true)
+    };
+    assert_eq!(
+        request_status(&folder, "LOCK", "/locked", &[], LOCK_BODY).await,
+        200
+    );
     let before = snapshot_tree(root.path());
     for (method, source, destination, header, expected) in [
         ("COPY", "/new/large", "/old/f", ("overwrite", "T"), 413),
@@ -459,8 +693,14 @@ async fn failed_copy_or_move_keeps_the_destination() {
         ("MOVE", "/locked", "/old", ("overwrite", "T"), 423),
         ("MOVE", "/new", "/locked", ("overwrite", "T"), 423),
     ] {
-        let status =
-            request_status(&folder, method, source, &[("destination", destination), header], "").await;
+        let status = request_status(
+            &folder,
+            method,
+            source,
+            &[("destination", destination), header],
+            "",
+        )
+        .await;
         assert_eq!(
             (status, &snapshot_tree(root.path())),
             (expected, &before),
@@ -468,20 +708,52 @@ async fn failed_copy_or_move_keeps_the_destination() {
         );
     }
     let key = format!("{PATH_PREFIX}/drop/old/f");
-    assert_eq!(request_status(&folder, "PUT", &key, &[("x-amz-copy-source", "/drop/old/f")], "").await, 200);
-    assert_eq!(snapshot_tree(root.path()), before, "an S3 copy onto itself keeps the content");
+    assert_eq!(
+        request_status(
+            &folder,
+            "PUT",
+            &key,
+            &[("x-amz-copy-source", "/drop/old/f")],
+            ""
+        )
+        .await,
+        200
+    );
+    assert_eq!(
+        snapshot_tree(root.path()),
+        before,
+        "an S3 copy onto itself keeps the content"
+    );
 }
 
 #[cfg(unix)]
 #[tokio::test]
 async fn copy_and_move_replace_files_and_directories() {
     let root = tempfile::tempdir().unwrap();
-    write_files(root.path(), &[("a/d/f", "1"), ("b/old", "2"), ("c", "3"), ("e/old", "4"), ("g", "5")]);
+    write_files(
+        root.path(),
+        &[
+            ("a/d/f", "1"),
+            ("b/old", "2"),
+            ("c", "3"),
+            ("e/old", "4"),
+            ("g", "5"),
+        ],
+    );
     let folder = folder_config(root.path(), true);
-    for (method, source, destination) in
-        [("COPY", "/a", "/b"), ("MOVE", "/a", "/c"), ("COPY", "/g", "/e"), ("MOVE", "/g", "/c/d/f")]
-    {
-        assert_eq!(request_status(&folder, method, source, &[("destination", destination)], "").await, 204);
+    for (method, source, destination) in [
+        ("COPY", "/a", "/b"),
+        ("MOVE", "/a", "/c"),
+        ("COPY", "/g", "/e"),
+        ("MOVE", "/g", "/c/d/f"),
+    ] {
+        assert_eq!(
+            request_status(&folder, method, source, &[("destination", destination)], "").await,
+            204
+        );
     }
-    assert_eq!(snapshot_tree(root.path()), ["b/d/f=1", "b/d=", "b=", "c/d/f=5", "c/d=", "c=", "e=5"]);
+    assert_eq!(
+        snapshot_tree(root.path()),
+        ["b/d/f=1", "b/d=", "b=", "c/d/f=5", "c/d=", "c=", "e=5"]
+    );
 }

@@ -18,11 +18,14 @@ pub(crate) fn match_unicode_form_on_disk(dir: &Dir, path: &Path) -> PathBuf {
     for name in path {
         let requested = resolved.join(name);
         let variants = name.to_str().filter(|name| !name.is_ascii()).map(|name| {
-            [name.nfc().collect::<String>(), name.nfd().collect()].map(|variant| resolved.join(variant))
+            [name.nfc().collect::<String>(), name.nfd().collect()]
+                .map(|variant| resolved.join(variant))
         });
         let exists = |path: &PathBuf| dir.symlink_metadata(path).is_ok();
         resolved = match variants {
-            Some(variants) if !exists(&requested) => variants.into_iter().find(exists).unwrap_or(requested),
+            Some(variants) if !exists(&requested) => {
+                variants.into_iter().find(exists).unwrap_or(requested)
+            }
             _ => requested,
         };
     }

@@ -21,23 +21,34 @@ pub(crate) struct ChecksumVerifier(Vec<(DeclaredChecksum, ChecksumHasher)>);
 impl DeclaredChecksum {
     /// Reads at most one checksum from each header. Like ownCloud, it ignores an unknown algorithm.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Vec<Self> {
-        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
+        let text = |name| {
+            headers
+                .get(name)
+                .map(|value| value.to_str().unwrap_or_default().trim())
+        };
         let md5 = text("content-md5").map(|digest| Self {
             header: "Content-MD5",
             algorithm: "content-md5",
             digest: digest.to_owned(),
         });
-        let owncloud = text("oc-checksum").unwrap_or_default().split(' ').find_map(|checksum| {
-            let (name, digits) = checksum.split_once(':')?;
-            let algorithm = match name.to_ascii_uppercase().as_str() {
-                "MD5" => "content-md5",
-                "SHA1" => "x-amz-checksum-sha1",
-                "SHA256" => "x-amz-checksum-sha256",
-                _ => return None,
-            };
-            let digest = BASE64_STANDARD.encode(hex::decode(digits).unwrap_or_default());
-            Some(Self { header: "OC-Checksum", algorithm, digest })
-        });
+        let owncloud = text("oc-checksum")
+            .unwrap_or_default()
+            .split(' ')
+            .find_map(|checksum| {
+                let (name, digits) = checksum.split_once(':')?;
+                let algorithm = match name.to_ascii_uppercase().as_str() {
+                    "MD5" => "content-md5",
+                    "SHA1" => "x-amz-checksum-sha1",
+                    "SHA256" => "x-amz-checksum-sha256",
+                    _ => return None,
+                };
+                let digest = BASE64_STANDARD.encode(hex::decode(digits).unwrap_or_default());
+                Some(Self {
+                    header: "OC-Checksum",
+                    algorithm,
+                    digest,
+                })
+            });
         md5.into_iter().chain(owncloud).collect()
     }
 }
@@ -45,13 +56,18 @@ impl DeclaredChecksum {
 impl ChecksumVerifier {
     pub(crate) fn new(declared: &[DeclaredChecksum]) -> Self {
         let start = |checksum: &DeclaredChecksum| {
-            Some((checksum.clone(), ChecksumHasher::for_header(checksum.algorithm)?))
+            Some((
+                checksum.clone(),
+                ChecksumHasher::for_header(checksum.algorithm)?,
+            ))
         };
         Self(declared.iter().filter_map(start).collect())
     }
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {
-        self.0.iter_mut().for_each(|(_, hasher)| hasher.update(bytes));
+        self.0
+            .iter_mut()
+            .for_each(|(_, hasher)| hasher.update(bytes));
     }
 
     pub(crate) fn finish(&mut self) -> Result<(), UploadError> {

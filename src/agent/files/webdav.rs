@@ -35,17 +35,34 @@ pub(crate) async fn handle_request(
     mut request: Request<Incoming>,
 ) -> FolderResponse {
     if !normalize_copy_headers(request.headers_mut()) {
-        return error_response(StatusCode::BAD_REQUEST, "the Overwrite header must be T or F");
+        return error_response(
+            StatusCode::BAD_REQUEST,
+            "the Overwrite header must be T or F",
+        );
     }
     let FolderHandler { dav, fs } = handler;
-    let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default();
+    let caller = request
+        .headers()
+        .get(CALLER_HEADER)
+        .and_then(|name| name.to_str().ok())
+        .unwrap_or_default();
     let locks = RequestLocks::new(fs.dir.clone(), fs.shared.clone(), caller);
-    let mut files = FolderFs { locks: locks.clone(), upload_error: Arc::default(), ..fs.clone() };
+    let mut files = FolderFs {
+        locks: locks.clone(),
+        upload_error: Arc::default(),
+        ..fs.clone()
+    };
     let upload_error = files.upload_error.clone();
-    let mtime = request.headers().get(OC_MTIME).filter(|_| request.method() == Method::PUT);
+    let mtime = request
+        .headers()
+        .get(OC_MTIME)
+        .filter(|_| request.method() == Method::PUT);
     let upload_mtime = mtime.and_then(|mtime| modified_time::parse_unix_time(mtime.to_str().ok()?));
     if mtime.is_some() && upload_mtime.is_none() {
-        return error_response(StatusCode::BAD_REQUEST, "X-OC-Mtime must be a number of seconds since 1970");
+        return error_response(
+            StatusCode::BAD_REQUEST,
+            "X-OC-Mtime must be a number of seconds since 1970",
+        );
     }
     files.upload_mtime = upload_mtime;
     files.upload_checksums = DeclaredChecksum::from_headers(request.headers());
@@ -62,7 +79,10 @@ pub(crate) async fn handle_request(
                 );
             }
             Err(_) => {
-                return error_response(StatusCode::INTERNAL_SERVER_ERROR, "failed to list the directory");
+                return error_response(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "failed to list the directory",
+                );
             }
         }
     }
@@ -81,9 +101,13 @@ pub(crate) async fn handle_request(
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
             let mut response = dav.handle_with(config, request).await;
             let stored = response.headers().get(header::LAST_MODIFIED);
-            if upload_mtime.zip(stored).is_some_and(|(time, stored)| *stored == httpdate::fmt_http_date(time))
+            if upload_mtime
+                .zip(stored)
+                .is_some_and(|(time, stored)| *stored == httpdate::fmt_http_date(time))
             {
-                response.headers_mut().insert(OC_MTIME, HeaderValue::from_static("accepted"));
+                response
+                    .headers_mut()
+                    .insert(OC_MTIME, HeaderValue::from_static("accepted"));
             }
             response
         }
@@ -97,7 +121,11 @@ pub(crate) async fn handle_request(
         // For all other methods, the body is XML or empty.
         _ => {
             let (head, body) = request.into_parts();
-            let Ok(text) = Limited::new(body, MAX_XML_SIZE).collect().await.map(Collected::to_bytes) else {
+            let Ok(text) = Limited::new(body, MAX_XML_SIZE)
+                .collect()
+                .await
+                .map(Collected::to_bytes)
+            else {
                 return error_response(StatusCode::PAYLOAD_TOO_LARGE, "request body is too large");
             };
             if may_have_doctype(&text) || is_too_deep(&text) {
@@ -106,13 +134,19 @@ pub(crate) async fn handle_request(
                     "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply",
                 );
             }
-            let with_times =
-                (head.method == "PROPPATCH").then(|| modified_time::to_private_namespace(&text)).flatten();
+            let with_times = (head.method == "PROPPATCH")
+                .then(|| modified_time::to_private_namespace(&text))
+                .flatten();
             let has_times = with_times.is_some();
-            let request = Request::from_parts(head, Full::new(with_times.map_or(text, Bytes::from)));
+            let request =
+                Request::from_parts(head, Full::new(with_times.map_or(text, Bytes::from)));
             let (head, mut body) = dav.handle_with(config, request).await.into_parts();
             if has_times {
-                let text = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
+                let text = body
+                    .collect()
+                    .await
+                    .map(Collected::to_bytes)
+                    .unwrap_or_default();
                 body = DavBody::from(modified_time::restore_namespaces(&text));
             }
             Response::from_parts(head, body)
@@ -129,7 +163,10 @@ pub(crate) async fn handle_request(
         return error_response(status, &error.to_string());
     }
     match locks.error().filter(|_| !response.status().is_success()) {
-        Some(error) => error_response(error.status().unwrap_or(response.status()), &error.to_string()),
+        Some(error) => error_response(
+            error.status().unwrap_or(response.status()),
+            &error.to_string(),
+        ),
         None => match describe_status(response.status(), &method) {
             Some(message) => error_response(response.status(), message),
             None => response.map(BodyExt::boxed_unsync),
@@ -144,7 +181,9 @@ fn describe_status(status: StatusCode, method: &Method) -> Option<&'static str> 
         StatusCode::CONFLICT if ["PUT", "MKCOL", "COPY", "MOVE"].contains(&method.as_str()) => {
             Some("the parent directory does not exist")
         }
-        StatusCode::URI_TOO_LONG => Some("a name in the path is too long for the agent's file system"),
+        StatusCode::URI_TOO_LONG => {
+            Some("a name in the path is too long for the agent's file system")
+        }
         _ => None,
     }
 }
@@ -153,12 +192,15 @@ fn describe_status(status: StatusCode, method: &Method) -> Option<&'static str> 
 /// `Overwrite` is invalid, which it would take for `T`.
 fn normalize_copy_headers(headers: &mut HeaderMap) -> bool {
     if let Some(destination) = headers.get_mut("destination")
-        && let Ok(escaped) =
-            percent_encode(destination.as_bytes(), ESCAPED_IN_DESTINATION).to_string().parse()
+        && let Ok(escaped) = percent_encode(destination.as_bytes(), ESCAPED_IN_DESTINATION)
+            .to_string()
+            .parse()
     {
         *destination = escaped;
     }
-    let Some(overwrite) = headers.get("overwrite") else { return true };
+    let Some(overwrite) = headers.get("overwrite") else {
+        return true;
+    };
     let overwrite = match overwrite.as_bytes() {
         b"T" | b"t" => "T",
         b"F" | b"f" => "F",
@@ -170,14 +212,22 @@ fn normalize_copy_headers(headers: &mut HeaderMap) -> bool {
 
 /// Returns the path of a `PROPFIND` that lists one directory.
 fn listed_path(request: &Request<Incoming>) -> Option<DavPath> {
-    let is_listing =
-        request.method() == "PROPFIND" && request.headers().get("depth").is_none_or(|depth| depth == "1");
-    DavPath::new(request.uri().path()).ok().filter(|_| is_listing)
+    let is_listing = request.method() == "PROPFIND"
+        && request
+            .headers()
+            .get("depth")
+            .is_none_or(|depth| depth == "1");
+    DavPath::new(request.uri().path())
+        .ok()
+        .filter(|_| is_listing)
 }
 
 /// The operation of a `COPY` or `MOVE` request. `None` for other methods.
 fn copy_move_kind(request: &Request<Incoming>) -> Option<CopyMoveKind> {
-    let is_shallow = request.headers().get("depth").is_some_and(|depth| depth == "0");
+    let is_shallow = request
+        .headers()
+        .get("depth")
+        .is_some_and(|depth| depth == "0");
     match request.method().as_str() {
         "MOVE" => Some(CopyMoveKind::Move),
         "COPY" if is_shallow => Some(CopyMoveKind::ShallowCopy),
@@ -202,12 +252,15 @@ pub(crate) fn may_have_doctype(text: &[u8]) -> bool {
 
 fn is_too_deep(text: &[u8]) -> bool {
     let mut depth = 0;
-    EventReader::new(text).into_iter().map_while(Result::ok).any(|event| {
-        match event {
-            XmlEvent::StartElement { .. } => depth += 1,
-            XmlEvent::EndElement { .. } => depth -= 1,
-            _ => {}
-        }
-        depth > MAX_XML_DEPTH
-    })
+    EventReader::new(text)
+        .into_iter()
+        .map_while(Result::ok)
+        .any(|event| {
+            match event {
+                XmlEvent::StartElement { .. } => depth += 1,
+                XmlEvent::EndElement { .. } => depth -= 1,
+                _ => {}
+            }
+            depth > MAX_XML_DEPTH
+        })
 }

@@ -51,7 +51,12 @@ pub(crate) struct UploadMeter {
 
 impl UploadMeter {
     pub(crate) fn new(dir: Arc<Dir>, limits: WriteLimits) -> Self {
-        Self { dir, limits, written: 0, next_check_at: 0 }
+        Self {
+            dir,
+            limits,
+            written: 0,
+            next_check_at: 0,
+        }
     }
 
     /// Accounts for `count` more bytes, and fails if that exceeds a limit.

@@ -15,14 +15,23 @@ pub enum OpenLogError {
     #[error("{} is in use by another process; stop that process or give this agent its own data directory", path.display())]
     InUse { path: PathBuf },
     #[error("failed to read {}", path.display())]
-    Disk { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+    Disk {
+        path: PathBuf,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error("{} is corrupt", path.display())]
-    Corrupt { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+    Corrupt {
+        path: PathBuf,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error(
         "{} was written by a newer version of Warren; upgrade this agent",
         path.display()
     )]
-    NewerVersion { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+    NewerVersion {
+        path: PathBuf,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error("no Raft log found at {}; this agent has never joined a group", path.display())]
     NoLog { path: PathBuf },
     #[error(
@@ -36,11 +45,23 @@ pub enum OpenLogError {
          its own data directory",
         path.display()
     )]
-    WrongOwner { path: PathBuf, agent: AgentId, group: GroupId, me: AgentId, my_group: GroupId },
+    WrongOwner {
+        path: PathBuf,
+        agent: AgentId,
+        group: GroupId,
+        me: AgentId,
+        my_group: GroupId,
+    },
     #[error("{} has format version {found}, but this agent only supports version {supported}; upgrade the agent", path.display())]
-    UnsupportedFormat { path: PathBuf, found: u32, supported: u32 },
+    UnsupportedFormat {
+        path: PathBuf,
+        found: u32,
+        supported: u32,
+    },
     #[error("failed to start Raft")]
-    Start { source: Box<dyn std::error::Error + Send + Sync> },
+    Start {
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
 }
 
 impl OpenLogError {
@@ -59,7 +80,10 @@ impl OpenLogError {
 /// Formats an error and its causes on one line.
 pub(crate) fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let chain = std::iter::successors(Some(error), |&error| error.source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    chain
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 /// Why the group did not decide on a proposal.
@@ -78,7 +102,11 @@ pub enum ProposeError {
         if *sent { " (this change may still be applied later; it is safe to retry with the same request ID)" }
         else { "" }
     )]
-    NoQuorum { voters: usize, reachable: usize, sent: bool },
+    NoQuorum {
+        voters: usize,
+        reachable: usize,
+        sent: bool,
+    },
     #[error("the group currently has no leader; try again shortly")]
     NoLeader,
     #[error(
@@ -142,13 +170,21 @@ mod tests {
 
     #[test]
     fn no_quorum_error_names_the_fix() {
-        let error = ProposeError::NoQuorum { voters: 3, reachable: 1, sent: false };
+        let error = ProposeError::NoQuorum {
+            voters: 3,
+            reachable: 1,
+            sent: false,
+        };
         assert_eq!(
             error.to_string(),
             "no quorum: 1 of 3 voters are reachable and config changes need 2; sessions are not affected; start \
              the missing agents, or recover the group if they are gone for good"
         );
-        let pair = ProposeError::NoQuorum { voters: 2, reachable: 1, sent: false };
+        let pair = ProposeError::NoQuorum {
+            voters: 2,
+            reachable: 1,
+            sent: false,
+        };
         assert!(pair.to_string().contains("recovers by itself"), "{pair}");
         assert_eq!(error.reason(), "no_quorum");
         assert!(!error.may_still_be_applied());
@@ -158,9 +194,16 @@ mod tests {
     fn uncertain_errors_say_change_may_be_applied() {
         let agent = AgentId::from_random(1);
         let uncertain = [
-            ProposeError::NoQuorum { voters: 3, reachable: 1, sent: true },
+            ProposeError::NoQuorum {
+                voters: 3,
+                reachable: 1,
+                sent: true,
+            },
             ProposeError::Timeout,
-            ProposeError::Transport { leader: agent, reason: "connection lost".to_owned() },
+            ProposeError::Transport {
+                leader: agent,
+                reason: "connection lost".to_owned(),
+            },
         ];
         for error in uncertain {
             assert!(

@@ -146,10 +146,24 @@ impl Group {
             tasks.spawn(supervisor.run(started));
             if let Some(directory) = directory {
                 let trust = context.trust.clone();
-                tasks.spawn(config_file::write_on_change(directory, me, configs, trust, shutdown.clone()));
+                tasks.spawn(config_file::write_on_change(
+                    directory,
+                    me,
+                    configs,
+                    trust,
+                    shutdown.clone(),
+                ));
             }
             tasks.close();
-            Ok(Self { id, me, context, current, view, shutdown, tasks })
+            Ok(Self {
+                id,
+                me,
+                context,
+                current,
+                view,
+                shutdown,
+                tasks,
+            })
         })
     }
 
@@ -157,7 +171,9 @@ impl Group {
     /// after it has lost or discarded its log.
     pub fn has_log(&self) -> bool {
         match self.member() {
-            Ok(member) => member.log.has_entries() || member.applied_state.borrow().applied.is_some(),
+            Ok(member) => {
+                member.log.has_entries() || member.applied_state.borrow().applied.is_some()
+            }
             Err(_) => self.view.borrow().epoch > 0,
         }
     }
@@ -165,7 +181,9 @@ impl Group {
     /// Returns whether a gateway has reported a later epoch than that of this member's log. The member then
     /// needs [current peer addresses](Self::set_peer_hints), even if it has quorum.
     pub fn is_epoch_outdated(&self) -> bool {
-        self.context.trust.is_epoch_outdated(self.view.borrow().epoch)
+        self.context
+            .trust
+            .is_epoch_outdated(self.view.borrow().epoch)
     }
 
     /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly one agent
@@ -187,7 +205,11 @@ impl Group {
     pub fn bootstrap_at(&self, epoch: u64) -> BoxFuture<'_, Result<(), JoinError>> {
         Box::pin(async move {
             let member = self.member().map_err(JoinError::Stopped)?;
-            member.log.adopt_epoch(epoch).await.map_err(|error| JoinError::Stopped(error.to_string()))?;
+            member
+                .log
+                .adopt_epoch(epoch)
+                .await
+                .map_err(|error| JoinError::Stopped(error.to_string()))?;
             join::bootstrap(&member).await?;
             self.wait_until_in_view().await
         })
@@ -248,7 +270,15 @@ impl Group {
         command: GroupCommand,
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
-        self.submit_change(LeaderRequest::Propose(Proposal { request, at_ms: 0, command }), timeout).await
+        self.submit_change(
+            LeaderRequest::Propose(Proposal {
+                request,
+                at_ms: 0,
+                command,
+            }),
+            timeout,
+        )
+        .await
     }
 
     /// Serves from a config that the group has replicated before, without waiting for a quorum to get it from.
@@ -261,7 +291,9 @@ impl Group {
             return Err(ProposalRejection::BadGatewaySignature);
         }
         let held = self.context.config.borrow().clone();
-        let config = held.with_update(update).map_err(|_| ProposalRejection::ConfigMismatch)?;
+        let config = held
+            .with_update(update)
+            .map_err(|_| ProposalRejection::ConfigMismatch)?;
         self.context.offer_config(&Arc::new(config));
         Ok(())
     }
@@ -276,7 +308,8 @@ impl Group {
         removal: Signed<MemberRemoval>,
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
-        self.submit_change(LeaderRequest::Remove(removal), timeout).await
+        self.submit_change(LeaderRequest::Remove(removal), timeout)
+            .await
     }
 
     /// Tells the peers that this agent is shutting down. Returns those that respond within a second, have a
@@ -320,16 +353,22 @@ impl Group {
     pub async fn update_trust(&self, update: &TrustUpdate) -> Result<(), ProposeError> {
         let trust = &self.context.trust;
         let view = self.view.borrow().clone();
-        let is_member =
-            |agent: &AgentId| view.roles.contains_key(agent) || view.state.members.contains_key(agent);
+        let is_member = |agent: &AgentId| {
+            view.roles.contains_key(agent) || view.state.members.contains_key(agent)
+        };
         self.set_gateway_keys(&update.signers);
         trust.update(update, self.id, self.me, is_member);
         let member = self.member().map_err(ProposeError::Stopped)?;
         if let Some(failure) = member.log.write_failure() {
             return Err(ProposeError::Stopped(failure.to_string()));
         }
-        let saved = timeout(SAVE_TRUST_TIMEOUT, member.log.save_trust(|| trust.persisted())).await;
-        let saved = saved.map_err(|_| ProposeError::Stopped("the local disk is too slow".to_owned()))?;
+        let saved = timeout(
+            SAVE_TRUST_TIMEOUT,
+            member.log.save_trust(|| trust.persisted()),
+        )
+        .await;
+        let saved =
+            saved.map_err(|_| ProposeError::Stopped("the local disk is too slow".to_owned()))?;
         saved.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
@@ -385,7 +424,10 @@ impl Group {
     /// it was. Raft starts again when the result is dropped, or if this future is.
     pub fn release_log(&self) -> BoxFuture<'_, ReleasedLog> {
         Box::pin(async {
-            let mut released = ReleasedLog { context: self.context.clone(), guard: None };
+            let mut released = ReleasedLog {
+                context: self.context.clone(),
+                guard: None,
+            };
             self.transfer_leadership().await;
             self.context.is_log_wanted.store(true, Ordering::SeqCst);
             released.guard = Some(self.context.log_lock.clone().lock_owned().await);
@@ -405,24 +447,30 @@ impl Group {
 
     /// Returns the running member, or why there is none.
     pub(crate) fn member(&self) -> Result<Arc<LocalMember>, String> {
-        self.current.borrow().clone().map_err(|cause| cause.to_string())
+        self.current
+            .borrow()
+            .clone()
+            .map_err(|cause| cause.to_string())
     }
 
     /// Waits until the published view lists this member.
     async fn wait_until_in_view(&self) -> Result<(), JoinError> {
         let me = self.me;
         let mut view = self.view.clone();
-        let listed =
-            view.wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
+        let listed = view
+            .wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
         match timeout(VIEW_TIMEOUT, listed).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(JoinError::Stopped("group state is no longer being updated".to_owned())),
+            _ => Err(JoinError::Stopped(
+                "group state is no longer being updated".to_owned(),
+            )),
         }
     }
 
     #[cfg(test)]
     pub(crate) fn elections_started(&self) -> u64 {
-        self.member().map_or(0, |member| member.elections_started.load(Ordering::Relaxed))
+        self.member()
+            .map_or(0, |member| member.elections_started.load(Ordering::Relaxed))
     }
 
     async fn submit_change(

@@ -158,11 +158,17 @@ struct TimerInstants {
 
 impl ElectionTimer {
     pub(crate) fn new(now: Instant) -> Self {
-        Self(Mutex::new(TimerInstants { heartbeat: None, reset: now }))
+        Self(Mutex::new(TimerInstants {
+            heartbeat: None,
+            reset: now,
+        }))
     }
 
     pub(crate) fn record_heartbeat(&self, now: Instant) {
-        *self.0.lock() = TimerInstants { heartbeat: Some(now), reset: now };
+        *self.0.lock() = TimerInstants {
+            heartbeat: Some(now),
+            reset: now,
+        };
     }
 
     pub(crate) fn reset(&self, now: Instant) {
@@ -185,7 +191,11 @@ impl LocalMember {
 
     pub(crate) fn raft_node(&self) -> RaftNode {
         let log_id = self.log.identity().log_id;
-        RaftNode { address: self.address(), name: self.options.name.clone(), log_id }
+        RaftNode {
+            address: self.address(),
+            name: self.options.name.clone(),
+            log_id,
+        }
     }
 
     /// Returns the address that this member advertises to its peers.
@@ -198,13 +208,21 @@ impl LocalMember {
     pub(crate) fn has_caught_up(&self) -> bool {
         let log_id = self.log.identity().log_id;
         let resync_term = self.log.resync_term();
-        self.applied_state.borrow().has_caught_up(self.me(), log_id, resync_term)
+        self.applied_state
+            .borrow()
+            .has_caught_up(self.me(), log_id, resync_term)
     }
 
     pub(crate) fn describe_log(&self) -> RaftReport {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let log = &self.log;
-        describe_log(self.me(), log.identity().log_id, log.resync_term(), log.last_log_id(), &membership)
+        describe_log(
+            self.me(),
+            log.identity().log_id,
+            log.resync_term(),
+            log.last_log_id(),
+            &membership,
+        )
     }
 
     /// Returns whether this member may start an election: its log is admitted, and not known to lack
@@ -212,7 +230,9 @@ impl LocalMember {
     pub(crate) fn may_campaign(&self) -> bool {
         let log = self.describe_log();
         !log.voters.is_empty()
-            && !self.trust.lacks_committed_entries(self.log.identity().epoch, log.last_log_index)
+            && !self
+                .trust
+                .lacks_committed_entries(self.log.identity().epoch, log.last_log_index)
     }
 
     /// Returns whether the group has quorum, as far as this member can tell.
@@ -249,8 +269,11 @@ impl LocalMember {
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let contact_timeout =
-            self.timing.contact_timeout().max(self.write_latency(&metrics) * 5) + self.relay_delay(&metrics);
+        let contact_timeout = self
+            .timing
+            .contact_timeout()
+            .max(self.write_latency(&metrics) * 5)
+            + self.relay_delay(&metrics);
         let heartbeat = self.election_timer.last_heartbeat();
         match status_from_metrics(&metrics, heartbeat, Instant::now(), contact_timeout) {
             // Raft's metrics are not updated while it waits for a write.
@@ -275,9 +298,11 @@ impl LocalMember {
     /// Returns the time that the relay adds on the path to the leader or, on the leader, to the voters.
     fn relay_delay(&self, metrics: &RaftMetrics) -> Duration {
         if metrics.state == ServerState::Leader {
-            self.pool.relay_delay(metrics.membership_config.voter_ids().filter_map(agent_id))
+            self.pool
+                .relay_delay(metrics.membership_config.voter_ids().filter_map(agent_id))
         } else {
-            self.pool.relay_delay(metrics.current_leader.and_then(agent_id))
+            self.pool
+                .relay_delay(metrics.current_leader.and_then(agent_id))
         }
     }
 
@@ -286,9 +311,15 @@ impl LocalMember {
         if metrics.state != ServerState::Leader {
             return self.log.write_latency();
         }
-        let voters: BTreeSet<_> = metrics.membership_config.voter_ids().filter_map(agent_id).collect();
+        let voters: BTreeSet<_> = metrics
+            .membership_config
+            .voter_ids()
+            .filter_map(agent_id)
+            .collect();
         let others = voters.iter().filter(|voter| **voter != self.me());
-        let others = others.map(|voter| self.pool.write_latency(*voter)).collect();
+        let others = others
+            .map(|voter| self.pool.write_latency(*voter))
+            .collect();
         disk_latency::quorum_latency(self.log.write_latency(), others, voters.len() / 2 + 1)
     }
 
@@ -325,15 +356,25 @@ impl LocalMember {
     /// number of reachable voters is capped below a majority.
     pub(crate) fn no_quorum_error(&self, sent: bool) -> ProposeError {
         let membership = self.membership();
-        let reachable =
-            self.peers.count_responsive(&membership.voters, self.me()).min(membership.majority() - 1);
-        ProposeError::NoQuorum { voters: membership.voters.len(), reachable, sent }
+        let reachable = self
+            .peers
+            .count_responsive(&membership.voters, self.me())
+            .min(membership.majority() - 1);
+        ProposeError::NoQuorum {
+            voters: membership.voters.len(),
+            reachable,
+            sent,
+        }
     }
 }
 
 fn leaderless_error(membership: &RaftMembership, reachable: usize, sent: bool) -> ProposeError {
     if reachable < membership.majority() {
-        ProposeError::NoQuorum { voters: membership.voters.len(), reachable, sent }
+        ProposeError::NoQuorum {
+            voters: membership.voters.len(),
+            reachable,
+            sent,
+        }
     } else if sent {
         ProposeError::Timeout
     } else {
@@ -355,7 +396,9 @@ fn status_from_metrics(
     }
     let fresh = last_heartbeat.is_some_and(|at| now.duration_since(at) <= contact_timeout);
     match (metrics.state, metrics.millis_since_quorum_ack) {
-        (ServerState::Leader, Some(millis)) if u128::from(millis) <= contact_timeout.as_millis() => {
+        (ServerState::Leader, Some(millis))
+            if u128::from(millis) <= contact_timeout.as_millis() =>
+        {
             RaftStatus::Leader
         }
         (ServerState::Leader, Some(_)) => RaftStatus::LeaderWithoutQuorum,
@@ -388,7 +431,10 @@ mod tests {
     #[test]
     fn sent_proposal_is_reported_as_maybe_applied() {
         let voters = [1, 2, 3].map(AgentId::from_random).into();
-        let membership = RaftMembership { voters, ..RaftMembership::default() };
+        let membership = RaftMembership {
+            voters,
+            ..RaftMembership::default()
+        };
         for reachable in 1..=3 {
             assert!(
                 leaderless_error(&membership, reachable, true).may_still_be_applied(),
@@ -406,24 +452,46 @@ mod tests {
         let timeout = RaftProfile::Lan.timing().contact_timeout();
         let now = Instant::now();
         let mut metrics = RaftMetrics::new_initial(1);
-        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Uninitialized);
+        assert_eq!(
+            status_from_metrics(&metrics, None, now, timeout),
+            RaftStatus::Uninitialized
+        );
 
-        let nodes = std::collections::BTreeMap::from([(1, RaftNode::default()), (2, RaftNode::default())]);
+        let nodes =
+            std::collections::BTreeMap::from([(1, RaftNode::default()), (2, RaftNode::default())]);
         let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], nodes);
         metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
         metrics.current_leader = Some(2);
         metrics.state = ServerState::Follower;
-        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leaderless);
+        assert_eq!(
+            status_from_metrics(&metrics, None, now, timeout),
+            RaftStatus::Leaderless
+        );
         let leader = agent_id(2).unwrap();
-        assert_eq!(status_from_metrics(&metrics, Some(now), now, timeout), RaftStatus::Follower(leader));
+        assert_eq!(
+            status_from_metrics(&metrics, Some(now), now, timeout),
+            RaftStatus::Follower(leader)
+        );
         let late = now + timeout + Duration::from_millis(1);
-        assert_eq!(status_from_metrics(&metrics, Some(now), late, timeout), RaftStatus::Leaderless);
+        assert_eq!(
+            status_from_metrics(&metrics, Some(now), late, timeout),
+            RaftStatus::Leaderless
+        );
 
         metrics.state = ServerState::Leader;
-        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leaderless);
+        assert_eq!(
+            status_from_metrics(&metrics, None, now, timeout),
+            RaftStatus::Leaderless
+        );
         metrics.millis_since_quorum_ack = Some(100);
-        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leader);
+        assert_eq!(
+            status_from_metrics(&metrics, None, now, timeout),
+            RaftStatus::Leader
+        );
         metrics.millis_since_quorum_ack = Some(701);
-        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::LeaderWithoutQuorum);
+        assert_eq!(
+            status_from_metrics(&metrics, None, now, timeout),
+            RaftStatus::LeaderWithoutQuorum
+        );
     }
 }

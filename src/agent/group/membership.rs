@@ -20,7 +20,8 @@ use tokio::{
 };
 use warren_core::{
     group::state::{
-        AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, ProposalRejection, ProposalResult,
+        AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, ProposalRejection,
+        ProposalResult,
     },
     id::AgentId,
 };
@@ -59,14 +60,22 @@ pub(crate) async fn add_member(
     deadline: Instant,
 ) -> Result<Result<RaftMembership, ProposalRejection>, LeaderError> {
     let _guard = lock_membership(member, deadline).await?;
-    let JoiningMember { agent, node, version, level: known } = joining;
+    let JoiningMember {
+        agent,
+        node,
+        version,
+        level: known,
+    } = joining;
     if member.state().departed.contains(agent) {
         return Ok(Err(ProposalRejection::Departed(*agent)));
     }
     // The lock keeps the autopilot from raising the level after this check.
     let level = member.state().level;
     if *known < level {
-        return Ok(Err(ProposalRejection::Outdated { known: *known, level }));
+        return Ok(Err(ProposalRejection::Outdated {
+            known: *known,
+            level,
+        }));
     }
     let mut nodes = member.membership().nodes;
     let count = nodes.len();
@@ -93,7 +102,9 @@ pub(crate) async fn add_member(
     }
     let state = member.state();
     let recorded = state.members.get(agent).is_some_and(|existing| {
-        existing.name == node.name && existing.peer_address == node.address && existing.version == *version
+        existing.name == node.name
+            && existing.peer_address == node.address
+            && existing.version == *version
     });
     if !recorded && let Err(rejection) = write_member_record(member, joining, deadline).await? {
         // A new leader may not have applied its whole log yet. Its autopilot will remove the node again.
@@ -114,11 +125,22 @@ async fn demote_voter_without_log(
     if !membership.voters.remove(&agent) {
         return Ok(());
     }
-    let reachable = member.peers.count_responsive(&membership.voters, member.me());
+    let reachable = member
+        .peers
+        .count_responsive(&membership.voters, member.me());
     if reachable < majority {
-        return Err(LeaderError::Failed(ProposeError::NoQuorum { voters, reachable, sent: false }));
+        return Err(LeaderError::Failed(ProposeError::NoQuorum {
+            voters,
+            reachable,
+            sent: false,
+        }));
     }
-    commit_membership_change(member, ChangeMembers::RemoveVoters([agent.number()].into()), deadline).await
+    commit_membership_change(
+        member,
+        ChangeMembers::RemoveVoters([agent.number()].into()),
+        deadline,
+    )
+    .await
 }
 
 /// Commits a member's record to the state machine.
@@ -127,8 +149,18 @@ pub(crate) async fn write_member_record(
     joining: &JoiningMember,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let JoiningMember { agent, node, version, .. } = joining.clone();
-    let command = GroupCommand::Join { member: agent, name: node.name, peer_address: node.address, version };
+    let JoiningMember {
+        agent,
+        node,
+        version,
+        ..
+    } = joining.clone();
+    let command = GroupCommand::Join {
+        member: agent,
+        name: node.name,
+        peer_address: node.address,
+        version,
+    };
     commit_own_command(member, command, deadline).await
 }
 
@@ -143,7 +175,10 @@ pub(crate) async fn remove_member(
     check_removal_keeps_quorum(member, &membership, leaver)?;
     let state = member.state();
     let result = if state.departed.contains(&leaver) {
-        Ok(AppliedProposal { config: state.signed_config.version(), previous_revision: state.revision })
+        Ok(AppliedProposal {
+            config: state.signed_config.version(),
+            previous_revision: state.revision,
+        })
     } else {
         commit_own_command(member, GroupCommand::Leave { member: leaver }, deadline).await?
     };
@@ -174,8 +209,12 @@ pub(crate) async fn remove_raft_node(
     }
     if membership.nodes.contains_key(&leaver) {
         tracing::info!(agent = %leaver, "removing learner");
-        commit_membership_change(member, ChangeMembers::RemoveNodes([leaver.number()].into()), deadline)
-            .await?;
+        commit_membership_change(
+            member,
+            ChangeMembers::RemoveNodes([leaver.number()].into()),
+            deadline,
+        )
+        .await?;
     }
     Ok(())
 }
@@ -187,7 +226,12 @@ pub(crate) async fn promote_learner(
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     tracing::info!(agent = %learner, "promoting learner to voter");
-    commit_membership_change(member, ChangeMembers::AddVoterIds([learner.number()].into()), deadline).await
+    commit_membership_change(
+        member,
+        ChangeMembers::AddVoterIds([learner.number()].into()),
+        deadline,
+    )
+    .await
 }
 
 /// Demotes a voter to learner, so that another member can take its place.
@@ -199,7 +243,12 @@ pub(crate) async fn demote_voter(
 ) -> Result<(), LeaderError> {
     check_removal_keeps_quorum(member, membership, voter)?;
     tracing::info!(agent = %voter, "demoting unreachable voter to learner");
-    commit_membership_change(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
+    commit_membership_change(
+        member,
+        ChangeMembers::RemoveVoters([voter.number()].into()),
+        deadline,
+    )
+    .await
 }
 
 /// Completes a joint consensus that a previous leader started. Voters that are not in the new configuration
@@ -209,15 +258,27 @@ pub(crate) async fn leave_joint_consensus(
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     let membership = member.metrics().membership_config;
-    let [_, .., goal] = membership.membership().get_joint_config().as_slice() else { return Ok(()) };
-    commit_membership_change(member, ChangeMembers::ReplaceAllVoters(goal.clone()), deadline).await
+    let [_, .., goal] = membership.membership().get_joint_config().as_slice() else {
+        return Ok(());
+    };
+    commit_membership_change(
+        member,
+        ChangeMembers::ReplaceAllVoters(goal.clone()),
+        deadline,
+    )
+    .await
 }
 
 /// Serializes membership changes. A local lock is enough, because only the leader changes the membership.
-async fn lock_membership(member: &LocalMember, deadline: Instant) -> Result<MutexGuard<'_, ()>, LeaderError> {
+async fn lock_membership(
+    member: &LocalMember,
+    deadline: Instant,
+) -> Result<MutexGuard<'_, ()>, LeaderError> {
     let busy = |_| LeaderError::Failed(ProposeError::Busy);
     let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
-    timeout_at(deadline, member.membership_lock.lock()).await.map_err(busy)
+    timeout_at(deadline, member.membership_lock.lock())
+        .await
+        .map_err(busy)
 }
 
 /// Commits a Raft membership change. Any voter that loses its vote stays in the group as a learner.
@@ -240,7 +301,10 @@ async fn commit_self_demotion(
 ) -> Result<(), LeaderError> {
     let changing = member.with_write_gate(member.raft.change_membership(change, true));
     let changed = timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await;
-    changed.map_err(|_| LeaderError::Failed(ProposeError::Timeout))?.map(drop).map_err(map_write_error)
+    changed
+        .map_err(|_| LeaderError::Failed(ProposeError::Timeout))?
+        .map(drop)
+        .map_err(map_write_error)
 }
 
 fn check_removal_keeps_quorum(
@@ -261,10 +325,18 @@ fn check_remaining_quorum(
     leaver: AgentId,
     reachable: impl Fn(&BTreeSet<AgentId>) -> usize,
 ) -> Result<(), ProposeError> {
-    let remaining: BTreeSet<_> = membership.voters.iter().copied().filter(|voter| *voter != leaver).collect();
+    let remaining: BTreeSet<_> = membership
+        .voters
+        .iter()
+        .copied()
+        .filter(|voter| *voter != leaver)
+        .collect();
     let reachable = reachable(&remaining);
     if remaining.is_empty() || reachable < remaining.len() / 2 + 1 {
-        return Err(ProposeError::WouldLoseQuorum { voters: remaining.len(), reachable });
+        return Err(ProposeError::WouldLoseQuorum {
+            voters: remaining.len(),
+            reachable,
+        });
     }
     Ok(())
 }
@@ -276,12 +348,27 @@ mod tests {
     #[test]
     fn removal_that_loses_quorum_is_rejected() {
         let voters = |numbers: &[u64]| numbers.iter().map(|n| AgentId::from_random(*n)).collect();
-        let membership = RaftMembership { voters: voters(&[1, 2, 3]), ..RaftMembership::default() };
+        let membership = RaftMembership {
+            voters: voters(&[1, 2, 3]),
+            ..RaftMembership::default()
+        };
         let leaver = AgentId::from_random(3);
-        assert_eq!(check_remaining_quorum(&membership, leaver, BTreeSet::len), Ok(()));
+        assert_eq!(
+            check_remaining_quorum(&membership, leaver, BTreeSet::len),
+            Ok(())
+        );
         let error = check_remaining_quorum(&membership, leaver, |_| 1);
-        assert_eq!(error, Err(ProposeError::WouldLoseQuorum { voters: 2, reachable: 1 }));
-        let last = RaftMembership { voters: voters(&[3]), ..RaftMembership::default() };
+        assert_eq!(
+            error,
+            Err(ProposeError::WouldLoseQuorum {
+                voters: 2,
+                reachable: 1
+            })
+        );
+        let last = RaftMembership {
+            voters: voters(&[3]),
+            ..RaftMembership::default()
+        };
         assert!(check_remaining_quorum(&last, leaver, BTreeSet::len).is_err());
     }
 }

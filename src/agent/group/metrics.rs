@@ -17,7 +17,8 @@ pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
 pub const RAFT_STOPPED: &str = "warren_raft_stopped";
 pub const RAFT_REPAIRS_TOTAL: &str = "warren_raft_repairs_total";
 pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
-pub const GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL: &str = "warren_group_bandwidth_report_failures_total";
+pub const GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL: &str =
+    "warren_group_bandwidth_report_failures_total";
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
 /// The type, labels and description of each metric.

@@ -207,9 +207,14 @@ mod tests {
         for profile in [RaftProfile::Lan, RaftProfile::Wan, RaftProfile::SlowDisk] {
             assert_eq!(profile.as_str().parse(), Ok(profile));
             let timing = profile.timing();
-            assert!(timing.heartbeat < timing.election_min && timing.election_min < timing.election_max);
+            assert!(
+                timing.heartbeat < timing.election_min && timing.election_min < timing.election_max
+            );
         }
         let error = "fast".parse::<RaftProfile>().unwrap_err().to_string();
-        assert_eq!(error, "invalid Raft profile `fast`: expected lan, wan or slow-disk");
+        assert_eq!(
+            error,
+            "invalid Raft profile `fast`: expected lan, wan or slow-disk"
+        );
     }
 }

@@ -89,11 +89,17 @@ impl LogLocation {
         }
         let location = self.clone();
         let done = tokio::task::spawn_blocking(move || work(&location)).await;
-        done.map_err(|source| OpenLogError::Start { source: source.into() })?
+        done.map_err(|source| OpenLogError::Start {
+            source: source.into(),
+        })?
     }
 
     /// Opens or creates the database. A corrupt one is replaced with an empty one.
-    pub(crate) fn open_or_replace(&self, group: GroupId, me: AgentId) -> Result<RaftStore, OpenLogError> {
+    pub(crate) fn open_or_replace(
+        &self,
+        group: GroupId,
+        me: AgentId,
+    ) -> Result<RaftStore, OpenLogError> {
         match self {
             Self::Directory(dir) => open_replacing_corrupt_file(dir, group, me),
             #[cfg(test)]
@@ -105,21 +111,32 @@ impl LogLocation {
     }
 
     /// Opens or creates the database for a rewrite.
-    pub(crate) fn open_offline(&self, group: GroupId, me: AgentId) -> Result<OfflineLog, OpenLogError> {
+    pub(crate) fn open_offline(
+        &self,
+        group: GroupId,
+        me: AgentId,
+    ) -> Result<OfflineLog, OpenLogError> {
         let (disk, path) = self.open_database()?;
         OfflineLog::load(disk, path, group, me)
     }
 
     /// Reads the database without writing to the disk.
-    pub(crate) fn read_only(&self, group: GroupId, me: AgentId) -> Result<StoredRaftState, OpenLogError> {
+    pub(crate) fn read_only(
+        &self,
+        group: GroupId,
+        me: AgentId,
+    ) -> Result<StoredRaftState, OpenLogError> {
         let (path, bytes) = match self {
             Self::Directory(dir) => (dir.join(DATABASE_FILE), fs::read(dir.join(DATABASE_FILE))),
             #[cfg(test)]
             Self::Memory(disk) => (PathBuf::from("memory"), Ok(disk.contents_after_kill())),
         };
-        let bytes =
-            bytes.map_err(|source| OpenLogError::Disk { path: path.clone(), source: source.into() })?;
-        let disk = RaftDatabase::from_bytes(bytes).map_err(|error| database::to_open_error(&path, error))?;
+        let bytes = bytes.map_err(|source| OpenLogError::Disk {
+            path: path.clone(),
+            source: source.into(),
+        })?;
+        let disk = RaftDatabase::from_bytes(bytes)
+            .map_err(|error| database::to_open_error(&path, error))?;
         Ok(OfflineLog::load(disk, path, group, me)?.stored)
     }
 
@@ -133,22 +150,36 @@ impl LogLocation {
             Self::Memory(file) => {
                 let path = PathBuf::from("memory");
                 let disk = RaftDatabase::with_backend(file.clone());
-                Ok((disk.map_err(|error| database::to_open_error(&path, error))?, path))
+                Ok((
+                    disk.map_err(|error| database::to_open_error(&path, error))?,
+                    path,
+                ))
             }
         }
     }
 }
 
-fn open_replacing_corrupt_file(dir: &Path, group: GroupId, me: AgentId) -> Result<RaftStore, OpenLogError> {
+fn open_replacing_corrupt_file(
+    dir: &Path,
+    group: GroupId,
+    me: AgentId,
+) -> Result<RaftStore, OpenLogError> {
     let error = match catch_unwind(AssertUnwindSafe(|| open(dir, group, me))) {
         Ok(Err(error @ OpenLogError::Corrupt { .. })) => format_error_chain(&error),
         Ok(opened) => return opened,
         Err(_) => "the database library panicked while reading the file".to_owned(),
     };
     let moved = fs::rename(dir.join(DATABASE_FILE), dir.join(CORRUPT_FILE));
-    moved.map_err(|source| OpenLogError::Directory { path: dir.to_owned(), source })?;
+    moved.map_err(|source| OpenLogError::Directory {
+        path: dir.to_owned(),
+        source,
+    })?;
     count_repair("corrupt_log");
-    tracing::error!(error, moved_to = CORRUPT_FILE, "Raft log is corrupt, rejoining with a new one");
+    tracing::error!(
+        error,
+        moved_to = CORRUPT_FILE,
+        "Raft log is corrupt, rejoining with a new one"
+    );
     open(dir, group, me)
 }
 
@@ -171,9 +202,12 @@ fn load_store(
     let mut loaded = disk.load().map_err(unreadable)?;
     let snapshot = loaded.snapshot.take();
     let fallback = loaded.fallback.clone();
-    let snapshot_index = snapshot.as_ref().and_then(snapshot::VerifiedSnapshot::last_index);
-    let writer =
-        start(disk, snapshot_index).map_err(|source| OpenLogError::Start { source: Box::new(source) })?;
+    let snapshot_index = snapshot
+        .as_ref()
+        .and_then(snapshot::VerifiedSnapshot::last_index);
+    let writer = start(disk, snapshot_index).map_err(|source| OpenLogError::Start {
+        source: Box::new(source),
+    })?;
     Ok(RaftStore {
         log: LogStore::new(loaded, header, writer.clone()),
         state_machine: StateMachine::new(snapshot, writer.clone()),

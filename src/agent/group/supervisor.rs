@@ -37,7 +37,8 @@ use warren_core::{
 use crate::{
     error::{OpenLogError, format_error_chain},
     local_member_state::{
-        CurrentMember, ElectionTimer, LocalMember, MAX_CONCURRENT_WRITES, MAX_PROPOSALS, MemberContext,
+        CurrentMember, ElectionTimer, LocalMember, MAX_CONCURRENT_WRITES, MAX_PROPOSALS,
+        MemberContext,
     },
     membership::{autopilot, join, recover},
     metrics::count_repair,
@@ -48,7 +49,9 @@ use crate::{
         pre_vote,
         types::{Raft, RaftMembership, RaftNode},
     },
-    store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE, metadata_persistence},
+    store::{
+        LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE, metadata_persistence,
+    },
     trust::persisted_gateway_trust::PersistedTrust,
     view_publisher::ViewPublisher,
 };
@@ -131,14 +134,21 @@ impl Supervisor {
         };
         let group = self.options.group;
         let me = self.options.me;
-        match self.location.run_blocking(move |location| location.read_only(group, me)).await {
+        match self
+            .location
+            .run_blocking(move |location| location.read_only(group, me))
+            .await
+        {
             Ok(stored) => {
                 self.context.trust.restore(&stored.trust);
                 self.context.fallback.lock().clone_from(&stored.fallback);
                 self.view.publish_stored(&stored);
             }
             Err(error) if error.is_permanent() => return Err(error),
-            Err(error) => tracing::warn!(error = format_error_chain(&error), "no saved config to serve"),
+            Err(error) => tracing::warn!(
+                error = format_error_chain(&error),
+                "no saved config to serve"
+            ),
         }
         self.publish_stopped(Some(&error));
         Ok(Err(error))
@@ -165,7 +175,8 @@ impl Supervisor {
                         backoff.record_uptime(since.elapsed());
                         crashes = 0;
                     }
-                    crashes = crashes.saturating_add(u32::from(matches!(reason, StopReason::Failed(_))));
+                    crashes =
+                        crashes.saturating_add(u32::from(matches!(reason, StopReason::Failed(_))));
                     if crashes >= CRASH_LOOP_THRESHOLD {
                         // Each restart resets the gateway's timer for a tie-break, so stay down for longer.
                         min_delay = 2 * Timing::current().grant_delay;
@@ -211,9 +222,14 @@ impl Supervisor {
                 let delay = min_delay + backoff.next_delay(rand::random());
                 self.shutdown.run_until_cancelled(sleep(delay)).await;
             }
-            let Some(guard) = self.shutdown.run_until_cancelled(log_lock.lock()).await else { return };
+            let Some(guard) = self.shutdown.run_until_cancelled(log_lock.lock()).await else {
+                return;
+            };
             log_guard = guard;
-            started = self.start_member().await.map_err(|error| format_error_chain(&error));
+            started = self
+                .start_member()
+                .await
+                .map_err(|error| format_error_chain(&error));
         }
     }
 
@@ -221,7 +237,12 @@ impl Supervisor {
     async fn wait_until_resumed(&self) {
         tracing::warn!("Raft suspended because {SUSPENDED_MESSAGE}");
         let mut suspended = self.context.suspended.subscribe();
-        let resumed = async { suspended.wait_for(|is_suspended| !is_suspended).await.is_ok() };
+        let resumed = async {
+            suspended
+                .wait_for(|is_suspended| !is_suspended)
+                .await
+                .is_ok()
+        };
         if self.shutdown.run_until_cancelled(resumed).await.is_some() {
             tracing::info!("resuming Raft");
         }
@@ -250,7 +271,10 @@ impl Supervisor {
             compact_log(&member).await;
             // An API request is waiting for the report of a new config.
             let has_new_config = applied.wait_for(|applied| applied.state.revision != revision);
-            if timeout(MIN_UPDATE_INTERVAL, has_new_config).await.is_ok_and(|changed| changed.is_ok()) {
+            if timeout(MIN_UPDATE_INTERVAL, has_new_config)
+                .await
+                .is_ok_and(|changed| changed.is_ok())
+            {
                 continue;
             }
             if !Arc::ptr_eq(&published, &member.state()) {
@@ -266,7 +290,9 @@ impl Supervisor {
         };
         match &reason {
             StopReason::Shutdown => drop(self.current.send_replace(Err("shutting down".into()))),
-            StopReason::Failed(cause) | StopReason::NeedsUpgrade(cause) => self.publish_stopped(Some(cause)),
+            StopReason::Failed(cause) | StopReason::NeedsUpgrade(cause) => {
+                self.publish_stopped(Some(cause))
+            }
             StopReason::Suspended => self.publish_stopped(Some(SUSPENDED_MESSAGE)),
             // A rewrite is no failure, but it does not repair a disk that has failed.
             StopReason::Rewrite(_) => self.publish_stopped(member.log.write_failure().as_deref()),
@@ -283,16 +309,27 @@ impl Supervisor {
         if let Some(grant) = trust.take_pending_grant(epoch) {
             // The quorum may have returned while the grant was on its way.
             let is_working = member.has_quorum() && member.membership().voters.len() > 1;
-            if grant.reason != GrantReason::QuorumLost || !is_working || trust.is_epoch_outdated(epoch) {
+            if grant.reason != GrantReason::QuorumLost
+                || !is_working
+                || trust.is_epoch_outdated(epoch)
+            {
                 return Some(StopReason::Rewrite(LogRewrite::StartEpoch(grant)));
             }
             count_repair("grant_declined");
-            tracing::warn!(epoch = grant.epoch, "declined an epoch grant because the group has quorum");
+            tracing::warn!(
+                epoch = grant.epoch,
+                "declined an epoch grant because the group has quorum"
+            );
         }
         // A member without a log adopts whichever epoch it joins.
-        let superseded = trust.confirmed_epoch().filter(|later| epoch > 0 && *later > epoch);
+        let superseded = trust
+            .confirmed_epoch()
+            .filter(|later| epoch > 0 && *later > epoch);
         let diverged = member.diverged_in_term.get().copied();
-        superseded.map(LogRewrite::Superseded).or(diverged.map(LogRewrite::Diverged)).map(StopReason::Rewrite)
+        superseded
+            .map(LogRewrite::Superseded)
+            .or(diverged.map(LogRewrite::Diverged))
+            .map(StopReason::Rewrite)
     }
 
     async fn rewrite_log(&self, rewrite: LogRewrite) -> Result<(), OpenLogError> {
@@ -304,9 +341,14 @@ impl Supervisor {
         match rewrite {
             LogRewrite::StartEpoch(signed) => return self.start_epoch(signed, trust).await,
             LogRewrite::Superseded(epoch) => {
-                tracing::warn!(epoch, "group continued without this agent, rejoining with a new Raft log");
+                tracing::warn!(
+                    epoch,
+                    "group continued without this agent, rejoining with a new Raft log"
+                );
                 location
-                    .run_blocking(move |disk| disk.open_offline(group, me)?.discard(&served, &trust))
+                    .run_blocking(move |disk| {
+                        disk.open_offline(group, me)?.discard(&served, &trust)
+                    })
                     .await?;
                 count_repair("superseded");
             }
@@ -316,7 +358,8 @@ impl Supervisor {
                     "committed Raft log differs from the leader's, copying the leader's log"
                 );
                 let delete = move |disk: &LogLocation| {
-                    disk.open_offline(group, me)?.delete_entries(term, &served, &trust)
+                    disk.open_offline(group, me)?
+                        .delete_entries(term, &served, &trust)
                 };
                 location.run_blocking(delete).await?;
                 count_repair("diverged_log");
@@ -325,43 +368,81 @@ impl Supervisor {
         Ok(())
     }
 
-    async fn start_epoch(&self, grant: SignedGrant, trust: PersistedTrust) -> Result<(), OpenLogError> {
+    async fn start_epoch(
+        &self,
+        grant: SignedGrant,
+        trust: PersistedTrust,
+    ) -> Result<(), OpenLogError> {
         let Options { group, me, .. } = self.options;
         let epoch = grant.epoch;
         let name = self.options.name.clone();
         let address = self.context.address.lock().clone();
         let fallback = self.context.fallback.lock().clone();
-        let trust = PersistedTrust { started_grant: Some(grant.clone()), ..trust };
+        let trust = PersistedTrust {
+            started_grant: Some(grant.clone()),
+            ..trust
+        };
         let start = move |disk: &LogLocation| {
             let log = disk.open_offline(group, me)?;
-            let own = (me, RaftNode { address, name, log_id: log.stored.identity.log_id });
+            let own = (
+                me,
+                RaftNode {
+                    address,
+                    name,
+                    log_id: log.stored.identity.log_id,
+                },
+            );
             recover::continue_alone(log, epoch, own, fallback, &trust)
         };
         self.location.run_blocking(start).await?;
         count_repair("epoch_started");
-        tracing::warn!(epoch, reason = grant.reason.into_str(), "started a new epoch as the only voter");
+        tracing::warn!(
+            epoch,
+            reason = grant.reason.into_str(),
+            "started a new epoch as the only voter"
+        );
         Ok(())
     }
 
     async fn start_member(&mut self) -> Result<RunningMember, OpenLogError> {
         let group = self.options.group;
         let me = self.options.me;
-        let opened = self.location.run_blocking(move |disk| disk.open_or_replace(group, me)).await?;
-        let RaftStore { log, state_machine, writer, fallback } = opened;
+        let opened = self
+            .location
+            .run_blocking(move |disk| disk.open_or_replace(group, me))
+            .await?;
+        let RaftStore {
+            log,
+            state_machine,
+            writer,
+            fallback,
+        } = opened;
         let trust = self.context.trust.clone();
         trust.restore(&log.persisted_trust());
         // If the file was deleted or replaced under a running agent, the last view is still worth serving.
         let served = self.view.current();
-        let served =
-            (served.applied > 0 || self.context.fallback.lock().is_some()).then(|| served.state.clone());
+        let served = (served.applied > 0 || self.context.fallback.lock().is_some())
+            .then(|| served.state.clone());
         *self.context.fallback.lock() = fallback.or(served);
         let applied_state = state_machine.watch();
         let timing = self.options.profile.timing();
-        let network = PeerNetwork { pool: self.pool.clone(), log: log.clone(), trust: trust.clone(), me };
+        let network = PeerNetwork {
+            pool: self.pool.clone(),
+            log: log.clone(),
+            trust: trust.clone(),
+            me,
+        };
         log.renounce_leadership();
         let start_raft = async {
             let config = raft_config(&self.options, timing, self.tuning).validate()?;
-            let raft = Raft::new(me.number(), Arc::new(config), network, log.clone(), state_machine).await?;
+            let raft = Raft::new(
+                me.number(),
+                Arc::new(config),
+                network,
+                log.clone(),
+                state_machine,
+            )
+            .await?;
             // Once this returns, the Raft task is running and its metrics reflect the log.
             raft.is_initialized().await?;
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(raft)
@@ -407,7 +488,11 @@ impl Supervisor {
         }
         self.publish_running(&member);
         drop(self.current.send_replace(Ok(member.clone())));
-        Ok(RunningMember { member, writer, tasks })
+        Ok(RunningMember {
+            member,
+            writer,
+            tasks,
+        })
     }
 
     fn publish_running(&mut self, member: &LocalMember) {
@@ -417,7 +502,10 @@ impl Supervisor {
     }
 
     fn publish_stopped(&self, failure: Option<&str>) {
-        drop(self.current.send_replace(Err(failure.unwrap_or("restarting").into())));
+        drop(
+            self.current
+                .send_replace(Err(failure.unwrap_or("restarting").into())),
+        );
         self.view.publish_stopped(failure);
     }
 }
@@ -427,15 +515,26 @@ impl RunningMember {
     fn failure(&mut self) -> Option<StopReason> {
         if let Some(error) = self.writer.fatal_error() {
             let cause = format_error_chain(&*error);
-            let reason = if error.needs_upgrade() { StopReason::NeedsUpgrade } else { StopReason::Failed };
+            let reason = if error.needs_upgrade() {
+                StopReason::NeedsUpgrade
+            } else {
+                StopReason::Failed
+            };
             return Some(reason(cause));
         }
         let metrics = self.member.raft.metrics();
-        let fatal = metrics.borrow().running_state.as_ref().err().map(ToString::to_string);
+        let fatal = metrics
+            .borrow()
+            .running_state
+            .as_ref()
+            .err()
+            .map(ToString::to_string);
         // A panic drops the sender without updating the metrics.
         let has_panicked = metrics.has_changed().is_err()
             || std::iter::from_fn(|| self.tasks.try_join_next()).any(|task| task.is_err());
-        fatal.or_else(|| has_panicked.then(|| "a Raft task panicked".to_owned())).map(StopReason::Failed)
+        fatal
+            .or_else(|| has_panicked.then(|| "a Raft task panicked".to_owned()))
+            .map(StopReason::Failed)
     }
 
     /// Stops Raft and closes the log, so that it can be opened again.
@@ -443,7 +542,10 @@ impl RunningMember {
         self.member.stop.cancel();
         // Raft cannot stop while it waits for a write to a full disk.
         self.writer.stop_waiting_for_space();
-        if timeout(STOP_TIMEOUT, self.member.raft.shutdown()).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.member.raft.shutdown())
+            .await
+            .is_err()
+        {
             tracing::warn!("timed out stopping Raft");
         }
         self.tasks.shutdown().await;
@@ -456,7 +558,11 @@ impl RunningMember {
 /// Purges the log, and takes a snapshot when it is too large. openraft counts only entries, and one entry can hold
 /// a whole config.
 async fn compact_log(member: &LocalMember) {
-    let applied = member.applied_state.borrow().applied.map_or(0, |id| id.index);
+    let applied = member
+        .applied_state
+        .borrow()
+        .applied
+        .map_or(0, |id| id.index);
     let in_snapshot = member.raft.metrics().borrow().snapshot.map(|id| id.index);
     let purged = member.raft.metrics().borrow().purged.map(|id| id.index);
     let by_size = member.log.purge_point(applied, member.tuning.max_log_bytes);

@@ -16,8 +16,9 @@ use warren_core::{
 use crate::{
     local_member_state::{LocalMember, MemberContext, RaftStatus},
     metrics::{
-        GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX, RAFT_COMMITTED_INDEX,
-        RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL, RAFT_STOPPED, RAFT_TERM,
+        GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX,
+        RAFT_COMMITTED_INDEX, RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL,
+        RAFT_STOPPED, RAFT_TERM,
     },
     raft::types::{RaftMembership, StoredMembership, agent_id, describe_log},
     store::StoredRaftState,
@@ -34,7 +35,11 @@ pub(crate) struct ViewPublisher {
 impl ViewPublisher {
     pub(crate) fn new(me: AgentId, context: Arc<MemberContext>) -> Self {
         let view = watch::Sender::new(Arc::new(GroupView::new(me, Arc::default())));
-        Self { view, context, last_leader: None }
+        Self {
+            view,
+            context,
+            last_leader: None,
+        }
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<GroupView>> {
@@ -54,7 +59,11 @@ impl ViewPublisher {
         } else {
             next = self.hide_incomplete_log(next);
         }
-        if next.epoch > 0 && member.trust.is_foreign_log(|id| next.roles.contains_key(id)) {
+        if next.epoch > 0
+            && member
+                .trust
+                .is_foreign_log(|id| next.roles.contains_key(id))
+        {
             next.conditions.raise(
                 ConditionKind::NotJoined,
                 "its Raft log has none of the voters that the gateway knows",
@@ -86,7 +95,11 @@ impl ViewPublisher {
             raft: describe_log(me, log_id, stored.resync_term, stored.last, &membership),
             ..GroupView::new(me, committed.state)
         };
-        self.publish(if has_caught_up { next } else { self.hide_incomplete_log(next) });
+        self.publish(if has_caught_up {
+            next
+        } else {
+            self.hide_incomplete_log(next)
+        });
     }
 
     /// Publishes that Raft is not running, and keeps the last config. `failure` is `None` for a planned
@@ -104,8 +117,14 @@ impl ViewPublisher {
     /// Replaces the state of a log that has not caught up with the fallback state, if there is one. Such a
     /// view has no epoch, so gateways do not count it as a vote on the group's members.
     fn hide_incomplete_log(&self, view: GroupView) -> GroupView {
-        let Some(state) = self.context.fallback.lock().clone() else { return view };
-        let raft = RaftReport { log_id: view.raft.log_id, failed: view.raft.failed, ..RaftReport::default() };
+        let Some(state) = self.context.fallback.lock().clone() else {
+            return view;
+        };
+        let raft = RaftReport {
+            log_id: view.raft.log_id,
+            failed: view.raft.failed,
+            ..RaftReport::default()
+        };
         let mut hidden = GroupView {
             epoch: 0,
             quorum: false,
@@ -131,7 +150,11 @@ impl ViewPublisher {
             let mut state = GroupState::clone(&next.state);
             state.set_config(config);
             let published = self.current().state.clone();
-            next.state = if *published == state { published } else { Arc::new(state) };
+            next.state = if *published == state {
+                published
+            } else {
+                Arc::new(state)
+            };
         }
         self.view.send_if_modified(|published| {
             let changed = views_differ(published, &next);
@@ -151,9 +174,10 @@ fn build_view(member: &LocalMember) -> GroupView {
     let leader = match status {
         RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => Some(member.me()),
         RaftStatus::Follower(leader) => Some(leader),
-        RaftStatus::Leaderless => {
-            metrics.current_leader.and_then(agent_id).filter(|leader| *leader == member.me())
-        }
+        RaftStatus::Leaderless => metrics
+            .current_leader
+            .and_then(agent_id)
+            .filter(|leader| *leader == member.me()),
         RaftStatus::Uninitialized | RaftStatus::Stopped(_) => None,
     };
     let mut view = GroupView {
@@ -163,7 +187,11 @@ fn build_view(member: &LocalMember) -> GroupView {
         quorum: member.has_quorum(),
         // Use committed roles, because an uncommitted promotion is lost if the leader dies.
         roles: member_roles(&current.membership),
-        reachable_peers: member.peers.reachable_peers(Instant::now()).into_iter().collect(),
+        reachable_peers: member
+            .peers
+            .reachable_peers(Instant::now())
+            .into_iter()
+            .collect(),
         exited_peers: member.peers.exited_peers(Instant::now()),
         last_log: metrics.last_log_index.unwrap_or(0),
         committed: member.log.commit_index(),
@@ -186,8 +214,18 @@ fn set_failure(view: &mut GroupView, failure: Option<&str>) {
 /// Returns each member's role. A member that is being promoted or demoted counts as a learner.
 fn member_roles(membership: &Arc<StoredMembership>) -> BTreeMap<AgentId, MembershipRole> {
     let voters = RaftMembership::stable_voters(membership);
-    let role = |agent| if voters.contains(agent) { MembershipRole::Voter } else { MembershipRole::Learner };
-    RaftMembership::from_stored(membership).nodes.keys().map(|agent| (*agent, role(agent))).collect()
+    let role = |agent| {
+        if voters.contains(agent) {
+            MembershipRole::Voter
+        } else {
+            MembershipRole::Learner
+        }
+    };
+    RaftMembership::from_stored(membership)
+        .nodes
+        .keys()
+        .map(|agent| (*agent, role(agent)))
+        .collect()
 }
 
 fn views_differ(one: &GroupView, two: &GroupView) -> bool {
@@ -207,7 +245,10 @@ fn views_differ(one: &GroupView, two: &GroupView) -> bool {
         || one.exited_peers != two.exited_peers
 }
 
-#[expect(clippy::cast_precision_loss, reason = "gauges are floats; indexes stay far below 2^52")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "gauges are floats; indexes stay far below 2^52"
+)]
 fn update_gauges(view: &GroupView) {
     metrics::gauge!(RAFT_TERM).set(view.term as f64);
     metrics::gauge!(RAFT_IS_LEADER).set(if view.is_leader() { 1.0 } else { 0.0 });
@@ -217,10 +258,19 @@ fn update_gauges(view: &GroupView) {
     metrics::gauge!(GROUP_REVISION).set(view.state.revision as f64);
     metrics::gauge!(RAFT_STOPPED).set(if view.error.is_empty() { 0.0 } else { 1.0 });
     metrics::gauge!(GROUP_QUORUM).set(if view.quorum { 1.0 } else { 0.0 });
-    let voters = view.roles.values().filter(|role| **role == MembershipRole::Voter).count();
+    let voters = view
+        .roles
+        .values()
+        .filter(|role| **role == MembershipRole::Voter)
+        .count();
     metrics::gauge!(GROUP_VOTERS).set(voters as f64);
     for health in [HealthState::Up, HealthState::Suspect, HealthState::Down] {
-        let members = view.state.members.values().filter(|member| member.health.status == health).count();
+        let members = view
+            .state
+            .members
+            .values()
+            .filter(|member| member.health.status == health)
+            .count();
         metrics::gauge!(GROUP_MEMBERS, "health" => health.into_str()).set(members as f64);
     }
 }

@@ -44,7 +44,11 @@ pub enum SecretError {
     #[error("failed to decrypt secret `{name}`: {source}")]
     Decrypt { name: Name, source: SiteKeyError },
     #[error("failed to read secret `{name}` from {source_kind}: {cause}")]
-    Unreadable { name: Name, source_kind: &'static str, cause: SourceError },
+    Unreadable {
+        name: Name,
+        source_kind: &'static str,
+        cause: SourceError,
+    },
 }
 
 /// Looks up secrets by name. Cheap to clone.
@@ -89,10 +93,22 @@ impl SealedSecrets {
         key: &SiteKey,
     ) -> Result<DecryptedSecret, SecretError> {
         let decrypted = key.open(&format!("{}/{name}", self.group), &sealed.text);
-        let decrypted = decrypted.map_err(|source| SecretError::Decrypt { name: name.clone(), source })?;
+        let decrypted = decrypted.map_err(|source| SecretError::Decrypt {
+            name: name.clone(),
+            source,
+        })?;
         let origin = Some((sealed.clone(), key.public().clone()));
-        let secret = Secret::new(name.clone(), decrypted.value.into(), decrypted.policy, origin);
-        Ok(DecryptedSecret { sealed, key: key.public().clone(), secret })
+        let secret = Secret::new(
+            name.clone(),
+            decrypted.value.into(),
+            decrypted.policy,
+            origin,
+        );
+        Ok(DecryptedSecret {
+            sealed,
+            key: key.public().clone(),
+            secret,
+        })
     }
 }
 
@@ -125,7 +141,10 @@ impl SecretStore {
     /// Calls `observe` whenever one of this store's secrets is released or refused.
     #[must_use]
     pub fn with_observer(self, observe: impl Fn(SecretEvent<'_>) + Send + Sync + 'static) -> Self {
-        Self { observer: SecretObserver(Some(Arc::new(observe))), ..self }
+        Self {
+            observer: SecretObserver(Some(Arc::new(observe))),
+            ..self
+        }
     }
 
     /// Returns the secret called `name`. If its source fails, returns the last value that was read, unless its
@@ -141,9 +160,12 @@ impl SecretStore {
         let local = (self.config)().local.get(name).cloned();
         // The config file takes precedence over the group's sealed secrets.
         let secret = match local {
-            Some(LocalSecret { source, policy, .. }) => {
-                Secret::new(name.clone(), self.read_local(name, source, refresh).await?, policy, None)
-            }
+            Some(LocalSecret { source, policy, .. }) => Secret::new(
+                name.clone(),
+                self.read_local(name, source, refresh).await?,
+                policy,
+                None,
+            ),
             None => self.get_sealed(name)?.secret,
         };
         Ok(secret.with_observer(self.observer.clone()))
@@ -154,7 +176,11 @@ impl SecretStore {
     pub fn unverified_policy(&self, name: &Name) -> Option<SecretPolicy> {
         match (self.config)().local.get(name) {
             Some(local) => Some(local.policy.clone()),
-            None => Some(SealedSecret::parse(&self.sealed.get(name).ok()?.text).ok()?.policy),
+            None => Some(
+                SealedSecret::parse(&self.sealed.get(name).ok()?.text)
+                    .ok()?
+                    .policy,
+            ),
         }
     }
 
@@ -165,11 +191,24 @@ impl SecretStore {
         refresh: bool,
     ) -> Result<SecretValue, SecretError> {
         let source_kind = source.description();
-        let unreadable = |cause| SecretError::Unreadable { name: name.clone(), source_kind, cause };
+        let unreadable = |cause| SecretError::Unreadable {
+            name: name.clone(),
+            source_kind,
+            cause,
+        };
         if let SecretSource::Vault(reference) = &source {
-            return self.vault_client.get(reference, refresh).await.map_err(unreadable);
+            return self
+                .vault_client
+                .get(reference, refresh)
+                .await
+                .map_err(unreadable);
         }
-        let cached = self.cache.lock().get(name).filter(|cached| cached.source == source).cloned();
+        let cached = self
+            .cache
+            .lock()
+            .get(name)
+            .filter(|cached| cached.source == source)
+            .cloned();
         if let (Some(cached), SecretSource::Exec(_)) = (&cached, &source) {
             let max_age = match (refresh, cached.is_refresh) {
                 (false, _) => EXEC_CACHE_TTL,
@@ -210,10 +249,14 @@ impl SecretStore {
 
     fn get_sealed(&self, name: &Name) -> Result<DecryptedSecret, SecretError> {
         let sealed = self.sealed.get(name)?;
-        let key = (self.config)().site_key.clone().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
+        let key = (self.config)()
+            .site_key
+            .clone()
+            .ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
         let mut cache = self.decrypted.lock();
-        if let Some(decrypted) =
-            cache.get(name).filter(|entry| entry.sealed == sealed && entry.key == *key.public())
+        if let Some(decrypted) = cache
+            .get(name)
+            .filter(|entry| entry.sealed == sealed && entry.key == *key.public())
         {
             return Ok(decrypted.clone());
         }
@@ -247,29 +290,46 @@ mod tests {
         let group = GroupId::from_random(7);
         let mut state = GroupState::default();
         if let Some(key) = key {
-            for (name, secret, server) in
-                [("sealed", b"hunter2", "db.corp:5432"), ("bound", b"hunter3", "erp.corp:443")]
-            {
+            for (name, secret, server) in [
+                ("sealed", b"hunter2", "db.corp:5432"),
+                ("bound", b"hunter3", "erp.corp:443"),
+            ] {
                 let policy = format!(r#"{{"for":["{server}"],"use":["database"]}}"#);
                 let policy = SecretPolicy::from_json(policy.as_bytes()).unwrap();
-                let sealed = key.public().seal(&format!("{group}/{name}"), secret, &policy).unwrap();
-                let stored = StoredSecret { text: sealed, author: "ann".to_owned(), at_ms: 1 };
+                let sealed = key
+                    .public()
+                    .seal(&format!("{group}/{name}"), secret, &policy)
+                    .unwrap();
+                let stored = StoredSecret {
+                    text: sealed,
+                    author: "ann".to_owned(),
+                    at_ms: 1,
+                };
                 testing::install(
                     &mut state,
-                    vec![Setting::Secret(name.parse().unwrap(), Some(Arc::new(stored)))],
+                    vec![Setting::Secret(
+                        name.parse().unwrap(),
+                        Some(Arc::new(stored)),
+                    )],
                 );
             }
         }
         let view = GroupView::new(AgentId::from_random(1), Arc::new(state));
-        SealedSecrets { group, view: watch::channel(Arc::new(view)).1 }
+        SealedSecrets {
+            group,
+            view: watch::channel(Arc::new(view)).1,
+        }
     }
 
     #[tokio::test]
     async fn sealed_secret_is_decrypted_with_current_site_key() {
         let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
         let sealed_store = sealed_secrets(Some(&key));
-        let settings =
-            watch::channel(Arc::new(SecretsConfig { site_key: Some(key), ..SecretsConfig::default() })).0;
+        let settings = watch::channel(Arc::new(SecretsConfig {
+            site_key: Some(key),
+            ..SecretsConfig::default()
+        }))
+        .0;
         let receiver = settings.subscribe();
         let config = move || receiver.borrow().clone();
         let name = "sealed".parse().unwrap();
@@ -291,23 +351,51 @@ mod tests {
                 virtual_hosts: &[],
                 method: AuthMethod::ChallengeResponse,
             };
-            assert_eq!(secret.release(&purpose, SecretChannel::Plain).is_ok(), is_allowed);
+            assert_eq!(
+                secret.release(&purpose, SecretChannel::Plain).is_ok(),
+                is_allowed
+            );
         }
-        assert_eq!(store.get(&"bound".parse().unwrap(), false).await.unwrap().as_slice(), b"hunter3");
+        assert_eq!(
+            store
+                .get(&"bound".parse().unwrap(), false)
+                .await
+                .unwrap()
+                .as_slice(),
+            b"hunter3"
+        );
         // A reload replaces or removes the key, also for a secret that is already decrypted.
         let name = "bound".parse().unwrap();
         let other = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
-        settings.send_replace(Arc::new(SecretsConfig { site_key: Some(other), ..SecretsConfig::default() }));
-        assert!(matches!(store.get(&name, false).await, Err(SecretError::Decrypt { .. })));
+        settings.send_replace(Arc::new(SecretsConfig {
+            site_key: Some(other),
+            ..SecretsConfig::default()
+        }));
+        assert!(matches!(
+            store.get(&name, false).await,
+            Err(SecretError::Decrypt { .. })
+        ));
         settings.send_replace(Arc::default());
-        assert!(matches!(store.get(&name, false).await, Err(SecretError::NoSiteKey(_))));
+        assert!(matches!(
+            store.get(&name, false).await,
+            Err(SecretError::NoSiteKey(_))
+        ));
     }
 
     fn secrets(reference: &str) -> (SecretStore, Name) {
         let name: Name = "db".parse().unwrap();
-        let local = BTreeMap::from([(name.clone(), LocalSecret::for_test(reference.parse().unwrap()))]);
-        let config = Arc::new(SecretsConfig { local, ..SecretsConfig::default() });
-        (SecretStore::new(move || config.clone(), sealed_secrets(None)), name)
+        let local = BTreeMap::from([(
+            name.clone(),
+            LocalSecret::for_test(reference.parse().unwrap()),
+        )]);
+        let config = Arc::new(SecretsConfig {
+            local,
+            ..SecretsConfig::default()
+        });
+        (
+            SecretStore::new(move || config.clone(), sealed_secrets(None)),
+            name,
+        )
     }
 
     #[tokio::test]
@@ -316,17 +404,32 @@ mod tests {
         let path = folder.path().join("db");
         let (secrets, name) = secrets(&format!("file:{}", path.display()));
         let message = secrets.get(&name, false).await.unwrap_err().to_string();
-        assert!(message.contains("failed to read secret `db` from file"), "{message}");
+        assert!(
+            message.contains("failed to read secret `db` from file"),
+            "{message}"
+        );
         for value in ["first\n", "second\r\n"] {
             std::fs::write(&path, value).unwrap();
-            assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), value.trim().as_bytes());
+            assert_eq!(
+                secrets.get(&name, false).await.unwrap().as_slice(),
+                value.trim().as_bytes()
+            );
         }
         std::fs::write(&path, "").unwrap();
-        assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"second");
+        assert_eq!(
+            secrets.get(&name, false).await.unwrap().as_slice(),
+            b"second"
+        );
         std::fs::remove_file(&path).unwrap();
-        assert!(matches!(secrets.get(&name, false).await, Err(SecretError::Unreadable { .. })));
+        assert!(matches!(
+            secrets.get(&name, false).await,
+            Err(SecretError::Unreadable { .. })
+        ));
         let other = "other".parse().unwrap();
-        assert!(matches!(secrets.get(&other, false).await, Err(SecretError::NotFound(_))));
+        assert!(matches!(
+            secrets.get(&other, false).await,
+            Err(SecretError::NotFound(_))
+        ));
     }
 
     #[cfg(unix)]
@@ -336,9 +439,18 @@ mod tests {
         let path = folder.path().join("db");
         std::fs::write(&path, "first").unwrap();
         let (secrets, name) = secrets(&format!("exec:cat {}", path.display()));
-        assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"first");
+        assert_eq!(
+            secrets.get(&name, false).await.unwrap().as_slice(),
+            b"first"
+        );
         std::fs::write(&path, "second").unwrap();
-        assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"first");
-        assert_eq!(secrets.get(&name, true).await.unwrap().as_slice(), b"second");
+        assert_eq!(
+            secrets.get(&name, false).await.unwrap().as_slice(),
+            b"first"
+        );
+        assert_eq!(
+            secrets.get(&name, true).await.unwrap().as_slice(),
+            b"second"
+        );
     }
 }

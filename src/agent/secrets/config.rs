@@ -9,8 +9,8 @@ use warren_identity::SiteKey;
 mod vault;
 
 pub use vault::{
-    VaultAuthMethod, VaultAuthMethodError, VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl,
-    VaultUrlError,
+    VaultAuthMethod, VaultAuthMethodError, VaultConfig, VaultSecretRef, VaultSecretRefError,
+    VaultUrl, VaultUrlError,
 };
 
 /// Returns the current settings, which a reload may replace at any time.
@@ -67,8 +67,16 @@ impl FromStr for SecretSource {
             Some(("env", name)) if !name.is_empty() => Some(Self::Env(name.to_owned())),
             Some(("vault", reference)) => reference.parse().ok().map(Self::Vault),
             // No shell interprets quotes, so the argument would be split and keep them.
-            Some(("exec", argv)) if argv.split_whitespace().any(|word| word.starts_with(['"', '\''])) => None,
-            Some(("exec", argv)) => Some(Self::Exec(argv.split_whitespace().map(str::to_owned).collect())),
+            Some(("exec", argv))
+                if argv
+                    .split_whitespace()
+                    .any(|word| word.starts_with(['"', '\''])) =>
+            {
+                None
+            }
+            Some(("exec", argv)) => Some(Self::Exec(
+                argv.split_whitespace().map(str::to_owned).collect(),
+            )),
             _ => None,
         };
         let source = source.filter(|source| !matches!(source, Self::Exec(argv) if argv.is_empty()));
@@ -92,7 +100,11 @@ impl fmt::Display for SecretSource {
 impl LocalSecret {
     /// Creates a secret whose policy allows nothing.
     pub(crate) fn for_test(source: SecretSource) -> Self {
-        Self { source, policy: SecretPolicy::default(), server_ca_path: None }
+        Self {
+            source,
+            policy: SecretPolicy::default(),
+            server_ca_path: None,
+        }
     }
 }
 
@@ -102,10 +114,21 @@ mod tests {
 
     #[test]
     fn source_round_trips_and_parse_error_omits_input() {
-        for text in ["file:/run/secrets/db", "env:DB", "exec:/usr/bin/pass show db", "vault:kv/data/a#b"] {
+        for text in [
+            "file:/run/secrets/db",
+            "env:DB",
+            "exec:/usr/bin/pass show db",
+            "vault:kv/data/a#b",
+        ] {
             assert_eq!(text.parse::<SecretSource>().unwrap().to_string(), text);
         }
-        for text in ["hunter2hunter2", "exec:", "exec:sh -c 'a b'", "file:", "vault:x"] {
+        for text in [
+            "hunter2hunter2",
+            "exec:",
+            "exec:sh -c 'a b'",
+            "file:",
+            "vault:x",
+        ] {
             let message = text.parse::<SecretSource>().unwrap_err().to_string();
             assert!(
                 message.contains("expected file:PATH") && !message.contains("hunter2hunter2"),

@@ -16,11 +16,13 @@ mod vault;
 
 pub use cached_lookup::{SealedSecrets, SecretError, SecretStore};
 pub use config::{
-    LocalSecret, SecretSource, SecretSourceParseError, SecretsConfig, VaultAuthMethod, VaultAuthMethodError,
-    VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl, VaultUrlError,
+    LocalSecret, SecretSource, SecretSourceParseError, SecretsConfig, VaultAuthMethod,
+    VaultAuthMethodError, VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl,
+    VaultUrlError,
 };
 pub use local_sources::{SiteKeyFileError, SourceError, load_site_key};
 pub use release::{
-    SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretEvent, SecretPurpose, SecretValue, VerifiesServer,
+    SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretEvent, SecretPurpose, SecretValue,
+    VerifiesServer,
 };
 pub use vault::VaultClient;

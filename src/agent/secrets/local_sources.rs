@@ -74,7 +74,9 @@ pub enum SiteKeyFileError {
 pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
     let text = text_file::read(path).map(Zeroizing::new);
     let text = text.map_err(|error| SiteKeyFileError::Read(path.to_owned(), error))?;
-    let loose = std::fs::metadata(path).ok().and_then(|metadata| permissions::insecure_mode(&metadata));
+    let loose = std::fs::metadata(path)
+        .ok()
+        .and_then(|metadata| permissions::insecure_mode(&metadata));
     if loose.is_some_and(|mode| mode & 0o007 != 0) {
         return Err(SiteKeyFileError::WorldReadable(path.to_owned()));
     }
@@ -93,7 +95,9 @@ impl SecretSource {
     }
 
     pub(crate) async fn read(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
-        timeout(READ_TIMEOUT, self.read_without_timeout()).await.unwrap_or(Err(SourceError::Timeout))
+        timeout(READ_TIMEOUT, self.read_without_timeout())
+            .await
+            .unwrap_or(Err(SourceError::Timeout))
     }
 
     async fn read_without_timeout(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
@@ -116,7 +120,10 @@ impl SecretSource {
 pub(crate) fn trim_and_validate(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
     let mut value = Zeroizing::new(value);
     // Editors and commands add a final newline that is not part of the secret.
-    while value.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
+    while value
+        .last()
+        .is_some_and(|byte| matches!(byte, b'\n' | b'\r'))
+    {
         value.pop();
     }
     match value.len() {
@@ -129,8 +136,15 @@ pub(crate) fn trim_and_validate(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, So
 async fn run_command(argv: &[String]) -> Result<Vec<u8>, SourceError> {
     let (program, arguments) = argv.split_first().ok_or(SourceError::NoCommand)?;
     let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let output = command.output().await.map_err(|error| SourceError::Io(program.into(), error.into()))?;
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .kill_on_drop(true);
+    let output = command
+        .output()
+        .await
+        .map_err(|error| SourceError::Io(program.into(), error.into()))?;
     if output.status.success() {
         decode_secret(output.stdout).map_err(|error| SourceError::Io(program.into(), error.into()))
     } else {

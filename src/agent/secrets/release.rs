@@ -10,8 +10,8 @@ use warren_core::{
     id::Name,
     net::destination::Target,
     secret_policy::{
-        AccountLimits, AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse,
-        Transport, ValueKind,
+        AccountLimits, AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy,
+        SecretUse, Transport, ValueKind,
     },
 };
 use warren_identity::SitePublicKey;
@@ -105,7 +105,13 @@ impl Secret {
         if policy.uses.is_empty() {
             policy.uses = value.kind.default_uses(policy.token_url.is_some());
         }
-        Self { name, sealed, policy: Arc::new(policy), value, observer: SecretObserver::default() }
+        Self {
+            name,
+            sealed,
+            policy: Arc::new(policy),
+            value,
+            observer: SecretObserver::default(),
+        }
     }
 
     pub(crate) fn with_observer(self, observer: SecretObserver) -> Self {
@@ -133,10 +139,11 @@ impl Secret {
             SecretChannel::Tls { .. } => (Transport::UnverifiedTls, None),
             SecretChannel::Handshake(VerifiesServer(())) => (Transport::VerifiedTls, None),
         };
-        self.check_policy(purpose, transport).map_err(|refusal| SecretNotAllowed {
-            certificate: certificate.filter(|_| refusal.rule == PolicyRefusal::TlsUnverified),
-            ..refusal
-        })?;
+        self.check_policy(purpose, transport)
+            .map_err(|refusal| SecretNotAllowed {
+                certificate: certificate.filter(|_| refusal.rule == PolicyRefusal::TlsUnverified),
+                ..refusal
+            })?;
         self.report(purpose.recipient, Ok(&purpose.usage));
         Ok(self.value.bytes.as_slice())
     }
@@ -152,7 +159,14 @@ impl Secret {
         purpose: &SecretPurpose<'_>,
         may_use_tls: bool,
     ) -> Result<(), SecretNotAllowed> {
-        self.check_policy(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
+        self.check_policy(
+            purpose,
+            if may_use_tls {
+                Transport::VerifiedTls
+            } else {
+                Transport::Plain
+            },
+        )
     }
 
     /// Checks the policy's limits for a login to `target` as `user`. See [`AccountLimits::check_login`].
@@ -167,8 +181,10 @@ impl Secret {
         enforces_read_only: bool,
     ) -> Result<(), SecretNotAllowed> {
         // A user name that came with the password is the site's own choice.
-        let decision =
-            self.policy.limits.check_login(user.filter(|_| self.user().is_none()), enforces_read_only);
+        let decision = self
+            .policy
+            .limits
+            .check_login(user.filter(|_| self.user().is_none()), enforces_read_only);
         decision.map_err(|rule| self.record_refusal(Recipient::Server(target), rule))
     }
 
@@ -190,7 +206,9 @@ impl Secret {
         let hosts = [server_name];
         let purpose = SecretPurpose::client_certificate(target, &hosts);
         let pem = self.release(&purpose, SecretChannel::Handshake(VerifiesServer(())))?;
-        let anchors = self.needs_verified_tls(purpose.method).then(|| self.policy.clone());
+        let anchors = self
+            .needs_verified_tls(purpose.method)
+            .then(|| self.policy.clone());
         Ok(ClientCertificate::from_pem(pem, anchors))
     }
 
@@ -199,7 +217,10 @@ impl Secret {
     /// # Errors
     ///
     /// Fails if the policy does not allow this use for `target`.
-    pub fn release_as_ca_bundle(&self, target: &Target) -> Result<CertVerification, SecretNotAllowed> {
+    pub fn release_as_ca_bundle(
+        &self,
+        target: &Target,
+    ) -> Result<CertVerification, SecretNotAllowed> {
         let purpose = SecretPurpose {
             recipient: Recipient::Server(target),
             usage: SecretUse::CaBundle,
@@ -207,12 +228,17 @@ impl Secret {
             method: AuthMethod::ChallengeResponse,
         };
         let pem = self.release(&purpose, SecretChannel::Plain)?;
-        Ok(CertVerification::Roots(String::from_utf8_lossy(pem).into_owned()))
+        Ok(CertVerification::Roots(
+            String::from_utf8_lossy(pem).into_owned(),
+        ))
     }
 
     /// Puts a value that was obtained with this secret, such as an access token, under the same policy.
     pub fn with_derived_value(&self, value: SecretValue) -> Self {
-        Self { value, ..self.clone() }
+        Self {
+            value,
+            ..self.clone()
+        }
     }
 
     /// Returns whether `previous`, an earlier value of this secret, may be used instead during a rotation.
@@ -220,7 +246,8 @@ impl Secret {
     /// Only the value may differ. Otherwise the old value would outlive a stricter policy, a replaced site key
     /// or its removal from the agent's config file.
     pub fn may_fall_back_to(&self, previous: &Self) -> bool {
-        let [key, previous_key] = [self, previous].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
+        let [key, previous_key] =
+            [self, previous].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
         self.name == previous.name && self.policy == previous.policy && key == previous_key
     }
 
@@ -247,7 +274,11 @@ impl Secret {
     }
 
     /// Counts a refusal and returns its error.
-    pub fn record_refusal(&self, recipient: Recipient<'_>, rule: PolicyRefusal) -> SecretNotAllowed {
+    pub fn record_refusal(
+        &self,
+        recipient: Recipient<'_>,
+        rule: PolicyRefusal,
+    ) -> SecretNotAllowed {
         metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => rule_label(rule)).increment(1);
         self.report(recipient, Err(rule_label(rule)));
         SecretNotAllowed {
@@ -260,7 +291,11 @@ impl Secret {
 
     fn report(&self, recipient: Recipient<'_>, result: Result<&SecretUse, &'static str>) {
         if let Some(observe) = &self.observer.0 {
-            observe(SecretEvent { secret: &self.name, recipient: describe_recipient(recipient), result });
+            observe(SecretEvent {
+                secret: &self.name,
+                recipient: describe_recipient(recipient),
+                result,
+            });
         }
     }
 
@@ -305,13 +340,20 @@ impl SecretValue {
     }
 
     pub(crate) fn with_user(self, user: &str) -> Self {
-        Self { user: Some(user.into()), ..self }
+        Self {
+            user: Some(user.into()),
+            ..self
+        }
     }
 }
 
 impl From<Zeroizing<Vec<u8>>> for SecretValue {
     fn from(bytes: Zeroizing<Vec<u8>>) -> Self {
-        Self { kind: ValueKind::classify(&bytes), bytes: Arc::new(bytes), user: None }
+        Self {
+            kind: ValueKind::classify(&bytes),
+            bytes: Arc::new(bytes),
+            user: None,
+        }
     }
 }
 
@@ -323,7 +365,9 @@ impl fmt::Debug for SecretValue {
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Secret").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Secret")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -375,7 +419,10 @@ impl Secret {
     /// A secret named `test` that only `erp.corp:443` may receive.
     pub fn for_test(value: &str) -> Self {
         let server = "erp.corp:443".parse().expect("a valid server");
-        let policy = SecretPolicy { servers: vec![server], ..SecretPolicy::default() };
+        let policy = SecretPolicy {
+            servers: vec![server],
+            ..SecretPolicy::default()
+        };
         Self::new(
             "test".parse().expect("a valid name"),
             Zeroizing::new(value.as_bytes().to_vec()).into(),
@@ -398,11 +445,23 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn release(secret: &Secret, server: &str, method: AuthMethod) -> Result<Vec<u8>, PolicyRefusal> {
+    fn release(
+        secret: &Secret,
+        server: &str,
+        method: AuthMethod,
+    ) -> Result<Vec<u8>, PolicyRefusal> {
         let target = target(server);
         let recipient = Recipient::Server(&target);
-        let purpose = SecretPurpose { recipient, usage: SecretUse::Database, virtual_hosts: &[], method };
-        secret.release(&purpose, SecretChannel::Plain).map(<[u8]>::to_vec).map_err(|refused| refused.rule)
+        let purpose = SecretPurpose {
+            recipient,
+            usage: SecretUse::Database,
+            virtual_hosts: &[],
+            method,
+        };
+        secret
+            .release(&purpose, SecretChannel::Plain)
+            .map(<[u8]>::to_vec)
+            .map_err(|refused| refused.rule)
     }
 
     #[test]
@@ -411,9 +470,18 @@ mod tests {
         let derived = secret.with_derived_value(Zeroizing::new(b"hunter2".to_vec()).into());
         for secret in [secret, derived] {
             let challenge = AuthMethod::ChallengeResponse;
-            assert_eq!(release(&secret, "erp.corp:443", challenge).unwrap(), b"hunter2");
-            assert_eq!(release(&secret, "erp.corp:444", challenge), Err(PolicyRefusal::Server));
-            assert_eq!(release(&secret, "erp.corp:443", AuthMethod::Weak), Err(PolicyRefusal::WeakAuth));
+            assert_eq!(
+                release(&secret, "erp.corp:443", challenge).unwrap(),
+                b"hunter2"
+            );
+            assert_eq!(
+                release(&secret, "erp.corp:444", challenge),
+                Err(PolicyRefusal::Server)
+            );
+            assert_eq!(
+                release(&secret, "erp.corp:443", AuthMethod::Weak),
+                Err(PolicyRefusal::WeakAuth)
+            );
             assert_eq!(
                 release(&secret, "erp.corp:443", AuthMethod::Cleartext),
                 Err(PolicyRefusal::TlsRequired)
@@ -427,22 +495,43 @@ mod tests {
         let new = Secret::for_test("new");
         let old = Secret::for_test("old");
         assert!(new.may_fall_back_to(&old));
-        assert!(!Secret { policy: Arc::default(), ..new.clone() }.may_fall_back_to(&old));
+        assert!(
+            !Secret {
+                policy: Arc::default(),
+                ..new.clone()
+            }
+            .may_fall_back_to(&old)
+        );
         let seal = |secret: &Secret| {
-            let key = warren_identity::SiteKey::from_text(&warren_identity::SiteKey::generate()).unwrap();
-            let stored = StoredSecret { text: String::new(), author: String::new(), at_ms: 0 };
-            Secret { sealed: Some((Arc::new(stored), key.public().clone())), ..secret.clone() }
+            let key =
+                warren_identity::SiteKey::from_text(&warren_identity::SiteKey::generate()).unwrap();
+            let stored = StoredSecret {
+                text: String::new(),
+                author: String::new(),
+                at_ms: 0,
+            };
+            Secret {
+                sealed: Some((Arc::new(stored), key.public().clone())),
+                ..secret.clone()
+            }
         };
         assert!(!seal(&new).may_fall_back_to(&old));
-        assert!(!seal(&new).may_fall_back_to(&seal(&old)), "the site key was replaced");
+        assert!(
+            !seal(&new).may_fall_back_to(&seal(&old)),
+            "the site key was replaced"
+        );
     }
 
     #[test]
     fn password_or_key_is_not_released_as_ca_bundle() {
         let key = "-----BEGIN PRIVATE KEY----- MIGH -----END PRIVATE KEY-----";
-        for (value, rule) in [("hunter2", PolicyRefusal::Use), (key, PolicyRefusal::PrivateKey)] {
-            let refused =
-                Secret::for_test(value).release_as_ca_bundle(&"erp.corp:443".parse().unwrap()).unwrap_err();
+        for (value, rule) in [
+            ("hunter2", PolicyRefusal::Use),
+            (key, PolicyRefusal::PrivateKey),
+        ] {
+            let refused = Secret::for_test(value)
+                .release_as_ca_bundle(&"erp.corp:443".parse().unwrap())
+                .unwrap_err();
             assert_eq!(refused.rule, rule);
         }
     }

@@ -76,7 +76,12 @@ impl VaultClient {
         let entries = Mutex::default();
         let entry_added = Notify::new();
         let tokens = tokio::sync::Mutex::default();
-        Self(Arc::new(VaultClientInner { config: Arc::new(config), entries, entry_added, tokens }))
+        Self(Arc::new(VaultClientInner {
+            config: Arc::new(config),
+            entries,
+            entry_added,
+            tokens,
+        }))
     }
 
     /// Returns the cached secret, fetching it first if necessary. `refresh` requests a new read, subject to a
@@ -92,11 +97,14 @@ impl VaultClient {
             // The result does not matter, because the cache records both success and failure.
             let _ = match entry.request_lock.clone().try_lock_owned() {
                 Ok(guard) => {
-                    let task = tokio::spawn(self.clone().refresh_entry(entry.clone(), trigger, guard));
+                    let task =
+                        tokio::spawn(self.clone().refresh_entry(entry.clone(), trigger, guard));
                     timeout(LOOKUP_TIMEOUT, task).await.is_ok()
                 }
                 // Another request is in flight, so wait for that one.
-                Err(_) => timeout(LOOKUP_TIMEOUT, entry.request_lock.lock()).await.is_ok(),
+                Err(_) => timeout(LOOKUP_TIMEOUT, entry.request_lock.lock())
+                    .await
+                    .is_ok(),
             };
         }
         entry.cache.lock().secret_value(reference)
@@ -110,29 +118,65 @@ impl VaultClient {
     /// Returns why the source cannot be read. The error may list the secret's field names, so it must not be
     /// logged or sent to a gateway.
     pub async fn check_readable(&self, source: &SecretSource) -> Result<(), SourceError> {
-        let SecretSource::Vault(reference) = source else { return source.read().await.map(drop) };
+        let SecretSource::Vault(reference) = source else {
+            return source.read().await.map(drop);
+        };
         let entry = self.entry_for(reference)?;
         let to_source_error = |error: VaultError| SourceError::VaultRequest(error.to_string());
         let path = format!("sys/internal/ui/mounts/{}", reference.path);
         let request = VaultRequest::get(&path);
-        let (mount, _) = self.send_authenticated(&entry.config, &request).await.map_err(to_source_error)?;
+        let (mount, _) = self
+            .send_authenticated(&entry.config, &request)
+            .await
+            .map_err(to_source_error)?;
         let engine = mount.data.unwrap_or_default().remove("type");
-        if engine.as_ref().and_then(Value::as_str).is_some_and(|engine| ["kv", "generic"].contains(&engine)) {
+        if engine
+            .as_ref()
+            .and_then(Value::as_str)
+            .is_some_and(|engine| ["kv", "generic"].contains(&engine))
+        {
             let guard = entry.request_lock.clone().lock_owned().await;
-            self.clone().refresh_entry(entry.clone(), RefreshTrigger::Login { refresh: false }, guard).await;
+            self.clone()
+                .refresh_entry(
+                    entry.clone(),
+                    RefreshTrigger::Login { refresh: false },
+                    guard,
+                )
+                .await;
             return entry.cache.lock().check_readable_listing_fields(reference);
         }
-        let request = VaultRequest::post("sys/capabilities-self", json!({ "paths": [reference.path] }));
-        let response = self.send_authenticated(&entry.config, &request).await.map_err(to_source_error)?.0;
-        let capabilities = response.data.unwrap_or_default().remove("capabilities").unwrap_or_default();
+        let request = VaultRequest::post(
+            "sys/capabilities-self",
+            json!({ "paths": [reference.path] }),
+        );
+        let response = self
+            .send_authenticated(&entry.config, &request)
+            .await
+            .map_err(to_source_error)?
+            .0;
+        let capabilities = response
+            .data
+            .unwrap_or_default()
+            .remove("capabilities")
+            .unwrap_or_default();
         let allows_read = |capability: &Value| capability == "read" || capability == "root";
-        let may_read = capabilities.as_array().is_some_and(|all| all.iter().any(allows_read));
-        if may_read { Ok(()) } else { Err(to_source_error(VaultError::Forbidden)) }
+        let may_read = capabilities
+            .as_array()
+            .is_some_and(|all| all.iter().any(allows_read));
+        if may_read {
+            Ok(())
+        } else {
+            Err(to_source_error(VaultError::Forbidden))
+        }
     }
 
     /// Keeps cached secrets and leases fresh until `stop` is canceled, then calls [`Self::shutdown`].
     pub async fn run(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.run_maintenance()).await.is_some() {}
+        while stop
+            .run_until_cancelled(self.run_maintenance())
+            .await
+            .is_some()
+        {}
         self.shutdown().await;
     }
 
@@ -147,8 +191,13 @@ impl VaultClient {
                 let request = VaultRequest::post("auth/token/revoke-self", Value::Null);
                 return token.send(&config, &request).await.map(drop);
             }
-            for lease in self.entries().iter().filter_map(|entry| entry.cache.lock().lease()) {
-                let request = VaultRequest::post("sys/leases/revoke", json!({ "lease_id": &*lease.id }));
+            for lease in self
+                .entries()
+                .iter()
+                .filter_map(|entry| entry.cache.lock().lease())
+            {
+                let request =
+                    VaultRequest::post("sys/leases/revoke", json!({ "lease_id": &*lease.id }));
                 token.send(&config, &request).await?;
             }
             Ok(())
@@ -159,7 +208,9 @@ impl VaultClient {
                 tracing::warn!(%error, "failed to revoke Vault credentials; they will remain valid until they expire");
             }
             Err(_) => {
-                tracing::warn!("timed out revoking Vault credentials; they will expire on their own")
+                tracing::warn!(
+                    "timed out revoking Vault credentials; they will expire on their own"
+                )
             }
         }
     }
@@ -195,11 +246,17 @@ impl VaultClient {
         let due = entry.cache.lock().due_action(trigger, Instant::now());
         let lease = entry.cache.lock().lease();
         if let (DueAction::Renew, Some(lease)) = (due, lease) {
-            let body = json!({ "lease_id": &*lease.id, "increment": lease.ttl.renewal_increment() });
-            match self.send_authenticated(&entry.config, &VaultRequest::post("sys/leases/renew", body)).await
+            let body =
+                json!({ "lease_id": &*lease.id, "increment": lease.ttl.renewal_increment() });
+            match self
+                .send_authenticated(&entry.config, &VaultRequest::post("sys/leases/renew", body))
+                .await
             {
                 Ok((response, _)) => {
-                    return entry.cache.lock().record_renewal(response.lease_duration, Instant::now());
+                    return entry
+                        .cache
+                        .lock()
+                        .record_renewal(response.lease_duration, Instant::now());
                 }
                 // The lease has been revoked, so fetch a new one now.
                 Err(
@@ -214,7 +271,10 @@ impl VaultClient {
         if due == DueAction::Wait {
             return;
         }
-        match self.send_authenticated(&entry.config, &VaultRequest::get(&entry.path)).await {
+        match self
+            .send_authenticated(&entry.config, &VaultRequest::get(&entry.path))
+            .await
+        {
             Ok((response, token)) => {
                 if !response.lease_id.is_empty() {
                     tracing::info!(
@@ -223,7 +283,11 @@ impl VaultClient {
                         "Vault issued dynamic credentials"
                     );
                 }
-                if entry.cache.lock().record_response(response, token, trigger, Instant::now()) {
+                if entry
+                    .cache
+                    .lock()
+                    .record_response(response, token, trigger, Instant::now())
+                {
                     tracing::info!(path = entry.path, "Vault secret is readable again");
                 }
             }
@@ -258,13 +322,21 @@ impl VaultClient {
         let config = (self.0.config)().vault.clone();
         let config = config.ok_or(SourceError::VaultNotConfigured)?;
         let mut entries = self.0.entries.lock();
-        if let Some(entry) = entries.get(&reference.path).filter(|entry| entry.config == config) {
+        if let Some(entry) = entries
+            .get(&reference.path)
+            .filter(|entry| entry.config == config)
+        {
             return Ok(entry.clone());
         }
         let path = reference.path.clone();
         let cache = Mutex::default();
         let request_lock = Arc::default();
-        let entry = Arc::new(VaultPathEntry { config, path, cache, request_lock });
+        let entry = Arc::new(VaultPathEntry {
+            config,
+            path,
+            cache,
+            request_lock,
+        });
         entries.insert(reference.path.clone(), entry.clone());
         self.0.entry_added.notify_one();
         Ok(entry)
@@ -288,7 +360,11 @@ impl VaultClient {
 
 impl VaultPathEntry {
     fn record_failure(&self, error: &VaultError) {
-        if self.cache.lock().record_failure(error.to_string(), Instant::now()) {
+        if self
+            .cache
+            .lock()
+            .record_failure(error.to_string(), Instant::now())
+        {
             tracing::warn!(path = self.path, %error, "Vault request failed, using the cached value if available");
         }
     }

@@ -114,8 +114,17 @@ impl Agent {
     ///
     /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if a gateway
     /// rejects the registration token.
-    pub fn build(config: AgentConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::build_with_hooks(config, tracer, LogBuffer::default(), ProcessConditions::default(), None)
+    pub fn build(
+        config: AgentConfig,
+        tracer: Tracer,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::build_with_hooks(
+            config,
+            tracer,
+            LogBuffer::default(),
+            ProcessConditions::default(),
+            None,
+        )
     }
 
     /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from `log_buffer`.
@@ -132,7 +141,9 @@ impl Agent {
         conditions: ProcessConditions,
         takeover: Option<(Generation, ReleasedState)>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(build::build(config, tracer, log_buffer, conditions, takeover))
+        Box::pin(build::build(
+            config, tracer, log_buffer, conditions, takeover,
+        ))
     }
 
     /// Returns the handle for hot restarts.
@@ -202,7 +213,12 @@ impl Agent {
         Box::pin(self.serve(drain, stop, reload))
     }
 
-    async fn serve(self, drain: CancellationToken, stop: CancellationToken, mut reload: mpsc::Receiver<()>) {
+    async fn serve(
+        self,
+        drain: CancellationToken,
+        stop: CancellationToken,
+        mut reload: mpsc::Receiver<()>,
+    ) {
         let Self {
             config,
             info,
@@ -223,8 +239,12 @@ impl Agent {
         let owning = serving.child_token();
         let dialing = owning.child_token();
         let tasks = TaskTracker::new();
-        let as_owner =
-            |stop: &CancellationToken, task| handover.clone().after_taking_over(stop.clone(), task).boxed();
+        let as_owner = |stop: &CancellationToken, task| {
+            handover
+                .clone()
+                .after_taking_over(stop.clone(), task)
+                .boxed()
+        };
         for task in [
             sessions.clone().enforce_rules(serving.clone()).boxed(),
             background.bandwidth.run(serving.clone()).boxed(),
@@ -237,19 +257,34 @@ impl Agent {
             )
             .boxed(),
             as_owner(&owning, background.pause.run(owning.clone()).boxed()),
-            handover.clone().serve_peers(background.listener, owning.clone()).boxed(),
-            background.peer_paths.report(group.watch_view(), conditions.clone(), owning.clone()).boxed(),
+            handover
+                .clone()
+                .serve_peers(background.listener, owning.clone())
+                .boxed(),
+            background
+                .peer_paths
+                .report(group.watch_view(), conditions.clone(), owning.clone())
+                .boxed(),
             background.usage_monitor.run(owning.clone()).boxed(),
             background.disk_monitor.run(owning.clone()).boxed(),
             background.condition_task.run(owning.clone()).boxed(),
             as_owner(&owning, background.renewal.run(owning.clone()).boxed()),
-            background.uplink.run(background.renewed, dialing.clone()).boxed(),
+            background
+                .uplink
+                .run(background.renewed, dialing.clone())
+                .boxed(),
             as_owner(
                 &dialing,
-                handover.clone().run_health_checks(background.health_checker, dialing.clone()).boxed(),
+                handover
+                    .clone()
+                    .run_health_checks(background.health_checker, dialing.clone())
+                    .boxed(),
             ),
             as_owner(&dialing, background.membership.run(dialing.clone()).boxed()),
-            as_owner(&dialing, background.declaration.run(dialing.clone()).boxed()),
+            as_owner(
+                &dialing,
+                background.declaration.run(dialing.clone()).boxed(),
+            ),
         ] {
             tasks.spawn(task);
         }
@@ -277,8 +312,10 @@ impl Agent {
             }
         } else {
             // A request to leave expires, so it is read before any waiting.
-            let leaving =
-                self_decommission::reason_to_leave(&decommission.data_dir, config.kubernetes.as_ref());
+            let leaving = self_decommission::reason_to_leave(
+                &decommission.data_dir,
+                config.kubernetes.as_ref(),
+            );
             leave_reason = stop.run_until_cancelled(leaving).await.flatten();
         }
         let drain_timeout = reloadable_config.borrow().drain_timeout;
@@ -290,8 +327,13 @@ impl Agent {
         };
         let is_idle = || *sessions.watch_open_count().borrow() == 0;
         let replacement_is_blocked = || async {
-            let Some(kubernetes) = &config.kubernetes else { return std::future::pending().await };
-            Box::pin(wait_until_drain_blocks_service(kubernetes, || current_view(&group))).await;
+            let Some(kubernetes) = &config.kubernetes else {
+                return std::future::pending().await;
+            };
+            Box::pin(wait_until_drain_blocks_service(kubernetes, || {
+                current_view(&group)
+            }))
+            .await;
         };
         let deadline = tokio::select! {
             remaining = serve_until_replaceable(drain_timeout, has_successor, is_idle) => remaining,
@@ -332,7 +374,10 @@ impl Agent {
         match terminated.max(cut_short).max(still_open) {
             0 => tracing::info!("shutting down without interrupting any sessions"),
             terminated => {
-                tracing::warn!(sessions = terminated, "shutting down, terminating open sessions");
+                tracing::warn!(
+                    sessions = terminated,
+                    "shutting down, terminating open sessions"
+                );
                 // Closing a tunnel discards queued frames. Let the resets go out first, so that callers learn
                 // why.
                 sleep(RESET_FLUSH_DELAY).await;
@@ -341,7 +386,8 @@ impl Agent {
         // Leave first, because the tunnels may carry the only path to the peers.
         if let Some(reason) = leave_reason {
             let is_revoked = uplink_status.borrow().revoked;
-            stop.run_until_cancelled(Box::pin(decommission.run(reason, is_revoked))).await;
+            stop.run_until_cancelled(Box::pin(decommission.run(reason, is_revoked)))
+                .await;
         }
         tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
         serving.cancel();
@@ -361,7 +407,10 @@ impl Agent {
 /// Waits until the sessions of a process that has handed over have ended, or it has lingered for too long.
 async fn linger(sessions: &SessionHandler) {
     sleep(MIN_LINGER_TIME).await;
-    if timeout(MAX_LINGER_TIME, sessions.wait_until_idle()).await.is_err() {
+    if timeout(MAX_LINGER_TIME, sessions.wait_until_idle())
+        .await
+        .is_err()
+    {
         tracing::warn!("sessions have outlasted the time limit after a hot restart");
     }
 }
@@ -385,11 +434,16 @@ fn reload_config(
                 let keys = reload.needs_restart.join(", ");
                 tracing::warn!(keys, "restart required to apply these settings");
             }
-            AuditEntry::ConfigFileReloaded { changed, egress: reloadable_config.borrow().egress.clone() }
+            AuditEntry::ConfigFileReloaded {
+                changed,
+                egress: reloadable_config.borrow().egress.clone(),
+            }
         }
         Err(error) => {
             tracing::error!(%error, "failed to reload the config file; keeping the current config");
-            AuditEntry::ConfigFileRejected { message: error.to_string() }
+            AuditEntry::ConfigFileRejected {
+                message: error.to_string(),
+            }
         }
     }
 }

@@ -12,7 +12,9 @@ use std::{
 
 use jiff::Timestamp;
 use serde::Serialize;
-use warren_net::line_appender::{AppenderOptions, Gap, LineAppender, LineResult, LogRotation, rotated_path};
+use warren_net::line_appender::{
+    AppenderOptions, Gap, LineAppender, LineResult, LogRotation, rotated_path,
+};
 
 use crate::metrics::AUDIT_LOG_LINES_TOTAL;
 
@@ -54,7 +56,10 @@ impl AuditFile {
 
     /// Returns the paths of the file and of its rotated copies, oldest first. They need not exist.
     pub fn paths(self, data_dir: &Path) -> Vec<PathBuf> {
-        (0..=self.rotated_copies()).rev().map(|age| rotated_path(&self.path(data_dir), age)).collect()
+        (0..=self.rotated_copies())
+            .rev()
+            .map(|age| rotated_path(&self.path(data_dir), age))
+            .collect()
     }
 
     fn path(self, data_dir: &Path) -> PathBuf {
@@ -77,16 +82,31 @@ impl AuditLog {
     /// Opens the files. A full or read-only disk is no error, and leads to a gap instead.
     pub(crate) fn open(data_dir: &Path) -> io::Result<Self> {
         let start = |file: AuditFile| {
-            let rotation = LogRotation::BySize { max_bytes: MAX_FILE_BYTES, keep: file.rotated_copies() };
-            let options = AppenderOptions { rotation, queue_capacity: QUEUE_CAPACITY, count, format_gap };
+            let rotation = LogRotation::BySize {
+                max_bytes: MAX_FILE_BYTES,
+                keep: file.rotated_copies(),
+            };
+            let options = AppenderOptions {
+                rotation,
+                queue_capacity: QUEUE_CAPACITY,
+                count,
+                format_gap,
+            };
             LineAppender::start(&file.path(data_dir), options, format_line)
         };
-        AuditFile::ALL.into_iter().map(start).collect::<io::Result<_>>().map(Self)
+        AuditFile::ALL
+            .into_iter()
+            .map(start)
+            .collect::<io::Result<_>>()
+            .map(Self)
     }
 
     pub(crate) fn record(&self, entry: AuditEntry) {
         let file = &self.0[entry.file() as usize];
-        file.append(Box::new(AuditLine { time: SystemTime::now(), entry }));
+        file.append(Box::new(AuditLine {
+            time: SystemTime::now(),
+            entry,
+        }));
     }
 
     /// Waits until all earlier entries and the markers for gaps are written, or have failed.
@@ -101,7 +121,10 @@ impl AuditLog {
         let gaps = || self.0.iter().filter_map(LineAppender::gap);
         let oldest = gaps().min_by_key(|gap| gap.first)?;
         let since = warren_core::message_formatting::display_timestamp(oldest.first);
-        Some(format!("entries are missing since {since}: {}", oldest.cause))
+        Some(format!(
+            "entries are missing since {since}: {}",
+            oldest.cause
+        ))
     }
 }
 
@@ -122,10 +145,22 @@ fn format_gap(gap: &Gap, text: &mut Vec<u8>) {
         last: gap.last,
         cause: gap.cause.clone(),
     };
-    format_line(&AuditLine { time: gap.last, entry }, text);
+    format_line(
+        &AuditLine {
+            time: gap.last,
+            entry,
+        },
+        text,
+    );
 }
 
 /// Writes a fixed number of digits, so that times sort as text.
-fn serialize_time<S: serde::Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&format_args!("{:.6}", Timestamp::try_from(*time).unwrap_or(Timestamp::MAX)))
+fn serialize_time<S: serde::Serializer>(
+    time: &SystemTime,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!(
+        "{:.6}",
+        Timestamp::try_from(*time).unwrap_or(Timestamp::MAX)
+    ))
 }

@@ -271,7 +271,9 @@ impl FromStr for PeerListen {
     fn from_str(text: &str) -> Result<Self, String> {
         let address = text.parse().ok();
         if address.is_none() && text != "off" {
-            return Err(format!("invalid address `{text}`: expected IP:PORT, such as [::]:7400, or `off`"));
+            return Err(format!(
+                "invalid address `{text}`: expected IP:PORT, such as [::]:7400, or `off`"
+            ));
         }
         Ok(Self(address))
     }
@@ -336,7 +338,9 @@ pub struct SiteKeyArgument(PathBuf);
 impl SiteKeyArgument {
     /// Returns the key's text, unless it is in a file.
     pub fn inline(&self) -> Option<&str> {
-        self.0.to_str().filter(|text| text.starts_with(warren_identity::SiteKey::PREFIX))
+        self.0
+            .to_str()
+            .filter(|text| text.starts_with(warren_identity::SiteKey::PREFIX))
     }
 
     /// Returns the path of the key's file, unless it is given inline.
@@ -353,7 +357,9 @@ impl From<std::ffi::OsString> for SiteKeyArgument {
 
 impl fmt::Debug for SiteKeyArgument {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SiteKeyArgument").field("file", &self.file()).finish_non_exhaustive()
+        f.debug_struct("SiteKeyArgument")
+            .field("file", &self.file())
+            .finish_non_exhaustive()
     }
 }
 
@@ -372,7 +378,13 @@ impl AgentConfig {
     ///
     /// Fails if the file cannot be read or any setting is invalid. The error lists every problem.
     pub fn load(file: Option<&Path>, overrides: ConfigOverrides) -> Result<Self, ConfigError> {
-        read::load(ConfigSource { file: file.map(Path::to_owned), overrides }, None)
+        read::load(
+            ConfigSource {
+                file: file.map(Path::to_owned),
+                overrides,
+            },
+            None,
+        )
     }
 
     /// Reads the same file with the same overrides again.
@@ -383,7 +395,10 @@ impl AgentConfig {
     pub fn reload(&self) -> Result<ReloadResult, ConfigError> {
         let reloaded = read::load(self.source.clone(), Some(self))?;
         let needs_restart = self.changed_keys(&reloaded);
-        Ok(ReloadResult { reloadable: reloaded.reloadable, needs_restart })
+        Ok(ReloadResult {
+            reloadable: reloaded.reloadable,
+            needs_restart,
+        })
     }
 
     /// Returns the effective configuration as YAML that [`Self::load`] can read. The token, the proxy
@@ -396,9 +411,14 @@ impl AgentConfig {
 
     /// Returns what the agent declares about itself to its group.
     pub(crate) fn attributes(&self) -> AgentAttributes {
-        let quick_start =
-            self.app.clone().map(|app| QuickStartDeclaration { resource: app.name, target: app.target });
-        AgentAttributes { labels: self.labels.clone(), quick_start }
+        let quick_start = self.app.clone().map(|app| QuickStartDeclaration {
+            resource: app.name,
+            target: app.target,
+        });
+        AgentAttributes {
+            labels: self.labels.clone(),
+            quick_start,
+        }
     }
 }
 
@@ -442,7 +462,10 @@ impl GatewayUrl {
     }
 
     pub(crate) fn into_websocket(self) -> Self {
-        Self { is_websocket: true, ..self }
+        Self {
+            is_websocket: true,
+            ..self
+        }
     }
 }
 
@@ -476,14 +499,25 @@ impl FromStr for GatewayUrl {
         };
         let authority = authority.strip_suffix('/').unwrap_or(authority);
         let bare = authority.trim_start_matches('[').trim_end_matches(']');
-        let target = authority.parse().or_else(|_| Target::new(bare, HTTPS)).map_err(|_| invalid())?;
-        Ok(Self { target, is_websocket })
+        let target = authority
+            .parse()
+            .or_else(|_| Target::new(bare, HTTPS))
+            .map_err(|_| invalid())?;
+        Ok(Self {
+            target,
+            is_websocket,
+        })
     }
 }
 
 impl fmt::Display for GatewayUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", if self.is_websocket { "wss" } else { "https" }, self.target)
+        write!(
+            f,
+            "{}://{}",
+            if self.is_websocket { "wss" } else { "https" },
+            self.target
+        )
     }
 }
 
@@ -499,7 +533,10 @@ impl RegistrationToken {
 
     /// Returns the group that the text of a token is for, without verifying it. A ServiceAccount token names none.
     pub fn claimed_group(text: &str) -> Option<warren_core::id::GroupId> {
-        crate::identity::enroll::decode_claims(text)?["sub"].as_str()?.parse().ok()
+        crate::identity::enroll::decode_claims(text)?["sub"]
+            .as_str()?
+            .parse()
+            .ok()
     }
 
     /// Returns the token, reading its file if it was given as `@FILE`. The file is not read earlier, because
@@ -512,7 +549,10 @@ impl RegistrationToken {
         match self.file() {
             Some(path) => Ok(text_file::read(path)?.trim().to_owned()),
             None if Path::new(&self.0).is_file() => {
-                let message = format!("`{0}` is a file; use @{0} to read the token from it", self.0);
+                let message = format!(
+                    "`{0}` is a file; use @{0} to read the token from it",
+                    self.0
+                );
                 Err(std::io::Error::other(message))
             }
             None => Ok(self.0.trim().to_owned()),

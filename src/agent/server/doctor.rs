@@ -53,7 +53,10 @@ pub struct DoctorOptions {
 impl DoctorOptions {
     /// Returns the options for a run without a throughput test.
     pub const fn with_timeout(total_timeout: Duration) -> Self {
-        Self { total_timeout, test_throughput: false }
+        Self {
+            total_timeout,
+            test_throughput: false,
+        }
     }
 }
 
@@ -73,8 +76,11 @@ async fn run_checks(
     options: DoctorOptions,
     on_check: &mut dyn FnMut(&CheckResult),
 ) -> DoctorReport {
-    let mut runner =
-        CheckRunner { checks: Vec::new(), on_check, deadline: Instant::now() + options.total_timeout };
+    let mut runner = CheckRunner {
+        checks: Vec::new(),
+        on_check,
+        deadline: Instant::now() + options.total_timeout,
+    };
     runner.record(evaluate::config_check(config));
     data_dir::check_data_dir(config, &mut runner).await;
     runner.record(bbr::bbr_check(BbrSupport::detect(), config.bbr));
@@ -121,9 +127,14 @@ impl CheckRunner<'_> {
         }
         let step_timeout = step_timeout.min(remaining);
         match timeout(step_timeout, step).await {
-            Ok(result) => Ok(Timed { result, elapsed: start.elapsed() }),
+            Ok(result) => Ok(Timed {
+                result,
+                elapsed: start.elapsed(),
+            }),
             Err(_) if remaining <= step_timeout => Err(StepTimeout::OverallDeadline),
-            Err(_) => Err(StepTimeout::StepLimit { after: step_timeout }),
+            Err(_) => Err(StepTimeout::StepLimit {
+                after: step_timeout,
+            }),
         }
     }
 }
@@ -146,5 +157,7 @@ enum StepTimeout {
 
 /// Converts `time` to seconds since the Unix epoch.
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }

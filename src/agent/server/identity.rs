@@ -46,7 +46,8 @@ use warren_core::{
 };
 use warren_group::Group;
 use warren_identity::{
-    IdentityError, KeyError, PeerIdentity, PrivateKey, SwappableKey, TlsError, TrustStore, Validity,
+    IdentityError, KeyError, PeerIdentity, PrivateKey, SwappableKey, TlsError, TrustStore,
+    Validity,
     owner_only_file::{self, KeyFileError},
     permissions, tls,
 };
@@ -64,9 +65,16 @@ const LEAVE_REQUEST_TTL: Duration = Duration::from_secs(300);
 #[non_exhaustive]
 pub enum StoredIdentityError {
     #[error("failed to {action} `{}`", path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("identity file `{}` is corrupt (restore it, or clear the data directory and enroll again)", path.display())]
-    CorruptIds { path: PathBuf, source: serde_json::Error },
+    CorruptIds {
+        path: PathBuf,
+        source: serde_json::Error,
+    },
     #[error("identity file `{}` is missing; restore it, or clear the data directory and enroll again", path.display())]
     Missing { path: PathBuf },
     #[error(
@@ -106,10 +114,18 @@ pub(crate) struct DataDir(PathBuf);
 impl DataDir {
     /// Creates the directory if necessary, and restricts it to its owner.
     pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
-        let failed = |action| move |source| StoredIdentityError::Io { action, path: path.to_owned(), source };
+        let failed = |action| {
+            move |source| StoredIdentityError::Io {
+                action,
+                path: path.to_owned(),
+                source,
+            }
+        };
         permissions::create_private_dir(path).map_err(failed("create"))?;
         // This fails on a read-only disk. The mode of each secret file is checked when it is read.
-        warn_if_not_saved(permissions::restrict_dir_to_owner(path).map_err(failed("set permissions on")));
+        warn_if_not_saved(
+            permissions::restrict_dir_to_owner(path).map_err(failed("set permissions on")),
+        );
         Ok(Self(path.to_owned()))
     }
 
@@ -144,9 +160,12 @@ impl DataDir {
         &self,
         ca: Option<&str>,
     ) -> Result<Option<AgentIdentity>, StoredIdentityError> {
-        let Some(ids) = self.load_ids()? else { return Ok(None) };
+        let Some(ids) = self.load_ids()? else {
+            return Ok(None);
+        };
         let key_path = self.path("agent.key");
-        let key = PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
+        let key =
+            PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
         let issued = self.load_certificate()?;
         let identity = AgentIdentity {
             certificate: SwappableKey::new(&issued.certificate, key.to_rustls())?,
@@ -170,14 +189,21 @@ impl DataDir {
     ) -> Result<(), StoredIdentityError> {
         self.store_certificate(issued)?;
         let path = self.path("agent.json");
-        let text = serde_json::to_vec_pretty(ids)
-            .map_err(|source| StoredIdentityError::CorruptIds { path: path.clone(), source })?;
+        let text =
+            serde_json::to_vec_pretty(ids).map_err(|source| StoredIdentityError::CorruptIds {
+                path: path.clone(),
+                source,
+            })?;
         Ok(owner_only_file::write_private(&path, &text)?)
     }
 
     /// Returns the peer port that an earlier start chose.
     pub(crate) fn last_peer_port(&self) -> Option<u16> {
-        fs::read_to_string(self.path("peer.port")).ok()?.trim().parse().ok()
+        fs::read_to_string(self.path("peer.port"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     pub(crate) fn store_peer_port(&self, port: u16) {
@@ -186,7 +212,11 @@ impl DataDir {
 
     /// Returns the peer address that was last advertised.
     pub(crate) fn last_peer_address(&self) -> Option<IpAddr> {
-        fs::read_to_string(self.path("peer.address")).ok()?.trim().parse().ok()
+        fs::read_to_string(self.path("peer.address"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     pub(crate) fn store_peer_address(&self, address: IpAddr) -> Result<(), StoredIdentityError> {
@@ -197,8 +227,12 @@ impl DataDir {
     /// still runs, and gateways report its next start as a restore unless [`Self::save_instance`] succeeds.
     pub(crate) fn next_instance(&self, now: SystemTime, random: u64) -> AgentInstance {
         let last = self.last_instance();
-        let now_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let instance = AgentInstance::after(last, u64::try_from(now_ms).unwrap_or_default(), random);
+        let now_ms = now
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
+        let instance =
+            AgentInstance::after(last, u64::try_from(now_ms).unwrap_or_default(), random);
         warn_if_not_saved(self.save_instance(&instance));
         instance
     }
@@ -208,34 +242,57 @@ impl DataDir {
         match self.last_instance() {
             Some(last) if last.boot_id == boot_id => last,
             // The predecessor could not store it.
-            last => AgentInstance { boot_id, ..AgentInstance::after(last, 0, 0) },
+            last => AgentInstance {
+                boot_id,
+                ..AgentInstance::after(last, 0, 0)
+            },
         }
     }
 
     fn last_instance(&self) -> Option<AgentInstance> {
-        fs::read_to_string(self.path("boot-id")).ok()?.trim().parse().ok()
+        fs::read_to_string(self.path("boot-id"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     /// Stores this process's place in the history of the directory, unless it is already stored.
-    pub(crate) fn save_instance(&self, instance: &AgentInstance) -> Result<(), StoredIdentityError> {
-        let is_saved =
-            fs::read_to_string(self.path("boot-id")).is_ok_and(|text| text.trim() == instance.to_string());
-        if is_saved { Ok(()) } else { self.write_line("boot-id", instance) }
+    pub(crate) fn save_instance(
+        &self,
+        instance: &AgentInstance,
+    ) -> Result<(), StoredIdentityError> {
+        let is_saved = fs::read_to_string(self.path("boot-id"))
+            .is_ok_and(|text| text.trim() == instance.to_string());
+        if is_saved {
+            Ok(())
+        } else {
+            self.write_line("boot-id", instance)
+        }
     }
 
     /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`
     /// is `None`.
-    pub(crate) fn set_pending_approval(&self, message: Option<&str>) -> Result<(), StoredIdentityError> {
+    pub(crate) fn set_pending_approval(
+        &self,
+        message: Option<&str>,
+    ) -> Result<(), StoredIdentityError> {
         if let Some(message) = message {
             return self.write_line(PENDING_APPROVAL_FILE, message);
         }
         let path = self.path(PENDING_APPROVAL_FILE);
-        remove_if_present(&path).map_err(|source| StoredIdentityError::Io { action: "remove", path, source })
+        remove_if_present(&path).map_err(|source| StoredIdentityError::Io {
+            action: "remove",
+            path,
+            source,
+        })
     }
 
     /// Returns the pending-approval message, if enrollment is waiting for an operator.
     pub(crate) fn pending_approval(&self) -> Option<String> {
-        fs::read_to_string(self.path(PENDING_APPROVAL_FILE)).ok().map(|message| message.trim().to_owned())
+        fs::read_to_string(self.path(PENDING_APPROVAL_FILE))
+            .ok()
+            .map(|message| message.trim().to_owned())
     }
 
     /// Removes the leave request file, and returns whether it was present and still valid.
@@ -244,11 +301,15 @@ impl DataDir {
         let requested_at = fs::symlink_metadata(&path).and_then(|metadata| metadata.modified());
         match requested_at.and_then(|requested_at| fs::remove_file(&path).map(|()| requested_at)) {
             // If the clock was set back, the request's age is unknown, so the agent stays.
-            Ok(requested_at) => {
-                Ok(now.duration_since(requested_at).is_ok_and(|ago| ago <= LEAVE_REQUEST_TTL))
-            }
+            Ok(requested_at) => Ok(now
+                .duration_since(requested_at)
+                .is_ok_and(|ago| ago <= LEAVE_REQUEST_TTL)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(source) => Err(StoredIdentityError::Io { action: "remove", path, source }),
+            Err(source) => Err(StoredIdentityError::Io {
+                action: "remove",
+                path,
+                source,
+            }),
         }
     }
 
@@ -260,12 +321,20 @@ impl DataDir {
 
     /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The marker is
     /// removed last, so the next start finishes the job after a crash.
-    pub(crate) fn delete_identity_if_left_group(&self) -> Result<Option<String>, StoredIdentityError> {
+    pub(crate) fn delete_identity_if_left_group(
+        &self,
+    ) -> Result<Option<String>, StoredIdentityError> {
         let path = self.path(LEFT_GROUP_FILE);
         let left = match fs::read_to_string(&path) {
             Ok(left) => left.trim().to_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(StoredIdentityError::Io { action: "read", path, source }),
+            Err(source) => {
+                return Err(StoredIdentityError::Io {
+                    action: "read",
+                    path,
+                    source,
+                });
+            }
         };
         let failed = |source| StoredIdentityError::Io {
             action: "remove the previous agent's state from",
@@ -297,12 +366,17 @@ impl DataDir {
     fn store_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         // Write the CA bundle first: the certificate is useless without it.
         owner_only_file::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
-        Ok(owner_only_file::write_private(&self.path("agent.crt"), issued.certificate.as_bytes())?)
+        Ok(owner_only_file::write_private(
+            &self.path("agent.crt"),
+            issued.certificate.as_bytes(),
+        )?)
     }
 
     fn load_ids(&self) -> Result<Option<AgentIds>, StoredIdentityError> {
         let path = self.path("agent.json");
-        let Some(text) = owner_only_file::read_private(&path)? else { return Ok(None) };
+        let Some(text) = owner_only_file::read_private(&path)? else {
+            return Ok(None);
+        };
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|source| StoredIdentityError::CorruptIds { path, source })
@@ -312,12 +386,19 @@ impl DataDir {
         let path = self.path(name);
         fs::read_to_string(&path).map_err(|source| match source.kind() {
             io::ErrorKind::NotFound => StoredIdentityError::Missing { path },
-            _ => StoredIdentityError::Io { action: "read", path, source },
+            _ => StoredIdentityError::Io {
+                action: "read",
+                path,
+                source,
+            },
         })
     }
 
     fn write_line(&self, name: &str, value: impl fmt::Display) -> Result<(), StoredIdentityError> {
-        Ok(owner_only_file::write_private(&self.path(name), format!("{value}\n").as_bytes())?)
+        Ok(owner_only_file::write_private(
+            &self.path(name),
+            format!("{value}\n").as_bytes(),
+        )?)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -328,13 +409,21 @@ impl DataDir {
 /// Logs the failure of a write that the agent can run without.
 pub(crate) fn warn_if_not_saved<T>(result: Result<T, StoredIdentityError>) {
     if let Err(error) = result {
-        tracing::warn!(error = error_chain(&error), "failed to update the data directory, continuing");
+        tracing::warn!(
+            error = error_chain(&error),
+            "failed to update the data directory, continuing"
+        );
     }
 }
 
 pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    fs::remove_file(path).or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without affecting
@@ -368,7 +457,10 @@ impl AgentIdentity {
     /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent or key is
     /// rejected, and nothing changes. One that cannot be stored is still used, so that a full disk does not
     /// let the agent expire.
-    pub(crate) fn replace_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
+    pub(crate) fn replace_certificate(
+        &self,
+        issued: &IssuedCertificate,
+    ) -> Result<(), StoredIdentityError> {
         self.use_certificate(issued)?;
         *self.unsaved.lock() = Some(issued.clone());
         warn_if_not_saved(self.save_certificate());
@@ -387,7 +479,9 @@ impl AgentIdentity {
         self.check_agent_id(&renewed, SystemTime::now())?;
         self.peer_cas.swap(peers)?;
         self.gateway_cas.swap(gateways)?;
-        Ok(self.certificate.swap(&issued.certificate, self.key.to_rustls())?)
+        Ok(self
+            .certificate
+            .swap(&issued.certificate, self.key.to_rustls())?)
     }
 
     /// Stores the certificate in use, unless it is already stored.
@@ -411,16 +505,25 @@ impl AgentIdentity {
 
     /// Checks that the certificate names this agent. An expired one is accepted, so that the agent can still
     /// open its Raft log and re-enroll.
-    fn check_agent_id(&self, certificate: &SwappableKey, now: SystemTime) -> Result<(), StoredIdentityError> {
+    fn check_agent_id(
+        &self,
+        certificate: &SwappableKey,
+        now: SystemTime,
+    ) -> Result<(), StoredIdentityError> {
         let found = match PeerIdentity::from_leaf(&certificate.leaf(), now) {
             Ok(peer) => peer.agent,
-            Err(IdentityError::Expired { agent, .. } | IdentityError::NotYetValid { agent, .. }) => agent,
+            Err(
+                IdentityError::Expired { agent, .. } | IdentityError::NotYetValid { agent, .. },
+            ) => agent,
             Err(error) => return Err(error.into()),
         };
         if found == self.ids.agent {
             Ok(())
         } else {
-            Err(StoredIdentityError::AgentMismatch { found, expected: self.ids.agent })
+            Err(StoredIdentityError::AgentMismatch {
+                found,
+                expected: self.ids.agent,
+            })
         }
     }
 }
@@ -435,15 +538,24 @@ mod tests {
 
     fn agent_ids(number: u64) -> AgentIds {
         let group = GroupId::from_random(1);
-        AgentIds { agent: AgentId::from_random(number), group, group_name: "site".into() }
+        AgentIds {
+            agent: AgentId::from_random(number),
+            group,
+            group_name: "site".into(),
+        }
     }
 
     fn issue(authority: &CertificateAuthority, ids: &AgentIds, csr: &[u8]) -> IssuedCertificate {
         let request = AgentCsr::parse(csr).unwrap();
         let lifetime = Duration::from_secs(3_600);
         let now = SystemTime::now();
-        let issued = authority.issue_agent(&request, ids.group, ids.agent, now, lifetime).unwrap();
-        IssuedCertificate { certificate: issued.pem, bundle: authority.bundle_pem() }
+        let issued = authority
+            .issue_agent(&request, ids.group, ids.agent, now, lifetime)
+            .unwrap();
+        IssuedCertificate {
+            certificate: issued.pem,
+            bundle: authority.bundle_pem(),
+        }
     }
 
     #[test]
@@ -454,7 +566,9 @@ mod tests {
         let ca = authority.bundle_pem();
         assert!(data_dir.load_identity(Some(&ca)).unwrap().is_none());
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
-        data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
+        data_dir
+            .store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr))
+            .unwrap();
 
         let identity = data_dir.load_identity(Some(&ca)).unwrap().unwrap();
         assert_eq!(identity.ids, agent_ids(7));
@@ -464,7 +578,10 @@ mod tests {
         assert_ne!(identity.certificate.leaf(), before);
         let reloaded = data_dir.load_identity(Some(&ca)).unwrap().unwrap();
         assert_eq!(reloaded.certificate.leaf(), identity.certificate.leaf());
-        let mode = fs::metadata(data_dir.path("agent.crt")).unwrap().permissions().mode();
+        let mode = fs::metadata(data_dir.path("agent.crt"))
+            .unwrap()
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
@@ -474,13 +591,22 @@ mod tests {
         let data_dir = DataDir::open(temp.path()).unwrap();
         let now = UNIX_EPOCH + Duration::from_millis(1_800_000_000_000);
         let first = data_dir.next_instance(now, u64::MAX).boot_id;
-        let second = data_dir.next_instance(now - Duration::from_secs(3_600), 0).boot_id;
+        let second = data_dir
+            .next_instance(now - Duration::from_secs(3_600), 0)
+            .boot_id;
         assert!(second > first, "the clock was set back");
-        let later = data_dir.next_instance(now + Duration::from_secs(1), 0).boot_id;
+        let later = data_dir
+            .next_instance(now + Duration::from_secs(1), 0)
+            .boot_id;
         assert!(later > second);
         // An older copy of the data directory that starts later still gets a greater ID.
         fs::write(data_dir.path("boot-id"), first.to_string()).unwrap();
-        assert!(data_dir.next_instance(now + Duration::from_secs(2), 0).boot_id > later);
+        assert!(
+            data_dir
+                .next_instance(now + Duration::from_secs(2), 0)
+                .boot_id
+                > later
+        );
     }
 
     #[test]
@@ -490,16 +616,34 @@ mod tests {
         assert_eq!(data_dir.delete_identity_if_left_group().unwrap(), None);
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
-        data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
+        data_dir
+            .store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr))
+            .unwrap();
         data_dir.store_peer_port(7_400);
         fs::write(data_dir.path("group.redb"), "its log").unwrap();
-        let left = data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().unwrap().ids.agent;
+        let left = data_dir
+            .load_identity(Some(&authority.bundle_pem()))
+            .unwrap()
+            .unwrap()
+            .ids
+            .agent;
         data_dir.mark_left_group(left).unwrap();
 
-        assert_eq!(data_dir.delete_identity_if_left_group().unwrap(), Some(left.to_string()));
-        assert!(data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().is_none());
+        assert_eq!(
+            data_dir.delete_identity_if_left_group().unwrap(),
+            Some(left.to_string())
+        );
+        assert!(
+            data_dir
+                .load_identity(Some(&authority.bundle_pem()))
+                .unwrap()
+                .is_none()
+        );
         assert!(!data_dir.path("group.redb").exists());
-        assert_ne!(data_dir.load_or_create_key().unwrap().csr_der().unwrap(), csr);
+        assert_ne!(
+            data_dir.load_or_create_key().unwrap().csr_der().unwrap(),
+            csr
+        );
         assert_eq!(data_dir.last_peer_port(), Some(7_400));
         assert_eq!(data_dir.delete_identity_if_left_group().unwrap(), None);
     }
@@ -524,11 +668,18 @@ mod tests {
             fs::write(&request_file, "").unwrap();
             let requested_at = fs::metadata(&request_file).unwrap().modified().unwrap();
             let now = requested_at + Duration::from_secs(later);
-            assert_eq!(data_dir.take_leave_request(now).unwrap(), is_valid, "{later} s later");
+            assert_eq!(
+                data_dir.take_leave_request(now).unwrap(),
+                is_valid,
+                "{later} s later"
+            );
             assert!(!request_file.exists());
         }
         fs::write(&request_file, "").unwrap();
-        assert!(!data_dir.take_leave_request(UNIX_EPOCH).unwrap(), "from the future");
+        assert!(
+            !data_dir.take_leave_request(UNIX_EPOCH).unwrap(),
+            "from the future"
+        );
     }
 
     #[test]
@@ -537,18 +688,33 @@ mod tests {
         let data_dir = DataDir::open(temp.path()).unwrap();
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
-        data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
-        let identity = data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().unwrap();
+        data_dir
+            .store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr))
+            .unwrap();
+        let identity = data_dir
+            .load_identity(Some(&authority.bundle_pem()))
+            .unwrap()
+            .unwrap();
         let before = identity.certificate.leaf();
         let other_agent = issue(&authority, &agent_ids(8), &csr);
         assert!(matches!(
             identity.replace_certificate(&other_agent),
             Err(StoredIdentityError::AgentMismatch { .. })
         ));
-        let other_key = issue(&authority, &agent_ids(7), &PrivateKey::generate().unwrap().csr_der().unwrap());
-        assert!(matches!(identity.replace_certificate(&other_key), Err(StoredIdentityError::Tls(_))));
+        let other_key = issue(
+            &authority,
+            &agent_ids(7),
+            &PrivateKey::generate().unwrap().csr_der().unwrap(),
+        );
+        assert!(matches!(
+            identity.replace_certificate(&other_key),
+            Err(StoredIdentityError::Tls(_))
+        ));
         assert_eq!(identity.certificate.leaf(), before);
         fs::remove_file(data_dir.path("agent.crt")).unwrap();
-        assert!(matches!(data_dir.load_identity(None), Err(StoredIdentityError::Missing { .. })));
+        assert!(matches!(
+            data_dir.load_identity(None),
+            Err(StoredIdentityError::Missing { .. })
+        ));
     }
 }

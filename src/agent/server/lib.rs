@@ -42,8 +42,8 @@ pub use agent::status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusRe
 pub use agent::{Agent, AgentHandover, StartError};
 pub use audit_log::AuditFile;
 pub use config::{
-    AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource, RegistrationToken,
-    ReloadResult, ReloadableConfig, SiteKeyArgument, StatusPageAccess,
+    AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource,
+    RegistrationToken, ReloadResult, ReloadableConfig, SiteKeyArgument, StatusPageAccess,
 };
 pub use doctor::run_doctor;
 pub use identity::enroll::EnrollError;

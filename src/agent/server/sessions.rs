@@ -193,7 +193,12 @@ impl SessionHandler {
     /// Resolves when no session to a target is open.
     pub(crate) async fn wait_until_idle(&self) {
         // This cannot fail: we hold the sender.
-        let _ = self.0.open_count.subscribe().wait_for(|open_count| *open_count == 0).await;
+        let _ = self
+            .0
+            .open_count
+            .subscribe()
+            .wait_for(|open_count| *open_count == 0)
+            .await;
     }
 
     /// Ends each open session as soon as the rules no longer allow it, until `stop` is canceled.
@@ -300,7 +305,14 @@ impl SessionHandler {
                 return None;
             }
         };
-        let (permit, OpenedBackend { mut backend, kind, grant }) = match opened {
+        let (
+            permit,
+            OpenedBackend {
+                mut backend,
+                kind,
+                grant,
+            },
+        ) = match opened {
             Ok(opened) => opened,
             Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
@@ -332,9 +344,12 @@ impl SessionHandler {
             session.reset(ResetReason::Revoked, &error.to_string());
         }
         let session = self.0.shapers.attach(session, Some(&grant.resource));
-        let connection = grant
-            .occupied_target()
-            .map(|target| self.0.targets.connections.track(target.clone(), session.meter()));
+        let connection = grant.occupied_target().map(|target| {
+            self.0
+                .targets
+                .connections
+                .track(target.clone(), session.meter())
+        });
         if let SessionBackend::Application(exchange) = &mut backend {
             exchange.audit = tracked.audit();
         }
@@ -366,51 +381,103 @@ impl SessionHandler {
         traced: Option<&SessionTrace>,
     ) -> Result<(SessionPermit, OpenedBackend), OpenRejection> {
         let request = incoming.request();
-        let busy = |detail: &str| OpenRejection { result: OpenResult::Busy, detail: detail.to_owned() };
+        let busy = |detail: &str| OpenRejection {
+            result: OpenResult::Busy,
+            detail: detail.to_owned(),
+        };
         if *self.0.is_on_hold.borrow() {
             // This cannot fail: we hold the sender.
-            let _ = self.0.is_on_hold.subscribe().wait_for(|is_on_hold| !is_on_hold).await;
+            let _ = self
+                .0
+                .is_on_hold
+                .subscribe()
+                .wait_for(|is_on_hold| !is_on_hold)
+                .await;
         }
         if self.0.draining.load(Ordering::Relaxed) {
             let detail = "the agent is draining".to_owned();
-            return Err(OpenRejection { result: OpenResult::Draining, detail });
+            return Err(OpenRejection {
+                result: OpenResult::Draining,
+                detail,
+            });
         }
         let mut permit = self
             .try_acquire_session_permit()
             .ok_or_else(|| busy("the agent has reached its session limit"))?;
-        let _dial_permit =
-            self.0.dial_permits.try_acquire().map_err(|_| busy("too many pending connection attempts"))?;
+        let _dial_permit = self
+            .0
+            .dial_permits
+            .try_acquire()
+            .map_err(|_| busy("too many pending connection attempts"))?;
         if !self.wait_for_revision(request.min_revision).await {
-            return Err(busy("the agent has not applied the latest config revision yet"));
+            return Err(busy(
+                "the agent has not applied the latest config revision yet",
+            ));
         }
         let time_limit = request.deadline.min(self.0.config.borrow().dial_timeout);
-        let name: Name =
-            request.name.parse().map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
+        let name: Name = request
+            .name
+            .parse()
+            .map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
         let resource = &self.0.targets.selected_resource(&name)?;
         let name = &name;
         if let Some(resume_timeout) = resource.resume_timeout {
-            incoming.set_resume_timeout(resume_timeout).map_err(|error| busy(&error.to_string()))?;
+            incoming
+                .set_resume_timeout(resume_timeout)
+                .map_err(|error| busy(&error.to_string()))?;
         }
         if resource.login_target().is_some() && request.caller_name.is_empty() {
-            let backend = self.serve_cached_greeting_or_deny(incoming, name, resource).await?;
+            let backend = self
+                .serve_cached_greeting_or_deny(incoming, name, resource)
+                .await?;
             let kind = resource.kind.clone();
             let grant = self.with_rules(|rules| SessionGrant::new(name.clone(), &kind, rules));
-            return Ok((permit, OpenedBackend { backend, kind, grant }));
+            return Ok((
+                permit,
+                OpenedBackend {
+                    backend,
+                    kind,
+                    grant,
+                },
+            ));
         }
         let preface = read_preface(incoming, resource).await?;
-        let is_cancel = matches!(preface, SessionPreface::Login { is_cancel: true, .. });
+        let is_cancel = matches!(
+            preface,
+            SessionPreface::Login {
+                is_cancel: true,
+                ..
+            }
+        );
         if !is_cancel {
-            let slot = self.0.resource_slots.acquire_slot(name, resource.max_sessions).await;
+            let slot = self
+                .0
+                .resource_slots
+                .acquire_slot(name, resource.max_sessions)
+                .await;
             let result = OpenResult::MaxSessions;
-            permit.resource_slot =
-                Some(slot.map_err(|error| OpenRejection { result, detail: error.to_string() })?);
+            permit.resource_slot = Some(slot.map_err(|error| OpenRejection {
+                result,
+                detail: error.to_string(),
+            })?);
         }
-        let request = &TargetRequest { open: request, name, resource, preface, traced };
+        let request = &TargetRequest {
+            open: request,
+            name,
+            resource,
+            preface,
+            traced,
+        };
         let opened = if is_cancel {
             self.cancel_on_all_targets(request, time_limit).await
         } else {
-            let failover = TargetFailover { states: &self.0.targets.states, name, resource };
-            let attempt = |one, time_limit| Box::pin(self.check_and_open(request, failover, one, time_limit));
+            let failover = TargetFailover {
+                states: &self.0.targets.states,
+                name,
+                resource,
+            };
+            let attempt =
+                |one, time_limit| Box::pin(self.check_and_open(request, failover, one, time_limit));
             failover.open(time_limit, attempt).await
         };
         Ok((permit, opened?))
@@ -430,8 +497,17 @@ impl SessionHandler {
             && let Some(target) = one.target()
             && failover.needs_check(target)
         {
-            let SessionHandlerInner { targets, logins, applications, .. } = &*self.0;
-            let checker = ApplicationChecker { targets, logins, applications };
+            let SessionHandlerInner {
+                targets,
+                logins,
+                applications,
+                ..
+            } = &*self.0;
+            let checker = ApplicationChecker {
+                targets,
+                logins,
+                applications,
+            };
             let started = Instant::now();
             Box::pin(checker.run(&one, check, time_limit)).await?;
             failover.record_pass(target);
@@ -448,9 +524,12 @@ impl SessionHandler {
         time_limit: Duration,
     ) -> Result<OpenedBackend, LoginFailure> {
         let kind = one.kind.clone();
-        let mut grant = self.with_rules(|rules| SessionGrant::new(request.name.clone(), &kind, rules));
+        let mut grant =
+            self.with_rules(|rules| SessionGrant::new(request.name.clone(), &kind, rules));
         if let SessionPreface::Http(preface) = request.preface {
-            let exchange = self.open_http_exchange(request, &one, preface, time_limit).await?;
+            let exchange = self
+                .open_http_exchange(request, &one, preface, time_limit)
+                .await?;
             grant.address = exchange.peer_address();
             return Ok(OpenedBackend {
                 backend: SessionBackend::Application(Box::new(exchange)),
@@ -475,16 +554,35 @@ impl SessionHandler {
         let socket = dial_result?;
         grant.address = socket.peer_addr().ok().map(|peer| peer.ip());
         self.0.metrics.dial_duration.record(elapsed);
-        let (Some(target), SessionPreface::Login { bytes, .. }) = (one.login_target(), &request.preface)
+        let (Some(target), SessionPreface::Login { bytes, .. }) =
+            (one.login_target(), &request.preface)
         else {
-            return Ok(OpenedBackend { backend: SessionBackend::Socket(socket), kind, grant });
+            return Ok(OpenedBackend {
+                backend: SessionBackend::Socket(socket),
+                kind,
+                grant,
+            });
         };
         let remaining = time_limit.saturating_sub(elapsed);
-        let proxy_source = one.proxy_protocol.then(|| ProxySource::Caller(request.open.caller.clone()));
+        let proxy_source = one
+            .proxy_protocol
+            .then(|| ProxySource::Caller(request.open.caller.clone()));
         let requires_writable = one.application_check == Some(ApplicationCheck::Writable);
-        let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source, requires_writable };
-        let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
-        Ok(OpenedBackend { backend: SessionBackend::Login(Box::new(login)), kind, grant })
+        let caller = LoginCaller {
+            name: request.open.caller_name.clone(),
+            proxy_source,
+            requires_writable,
+        };
+        let login = self
+            .0
+            .logins
+            .log_in(socket, target, bytes, caller, remaining)
+            .await?;
+        Ok(OpenedBackend {
+            backend: SessionBackend::Login(Box::new(login)),
+            kind,
+            grant,
+        })
     }
 
     /// Sends a cancel request to every target, since any of them may run the query. The others ignore the key.
@@ -499,7 +597,8 @@ impl SessionHandler {
             attempts.push(self.open_backend(request, one, time_limit));
         }
         let first_success = join_all(attempts).await.into_iter().reduce(Result::or);
-        first_success.unwrap_or_else(|| Err(DialFailure::UnknownResource(request.name.to_string()).into()))
+        first_success
+            .unwrap_or_else(|| Err(DialFailure::UnknownResource(request.name.to_string()).into()))
     }
 
     /// Handles a database session that has no authenticated caller: replies with the server's cached greeting
@@ -516,10 +615,19 @@ impl SessionHandler {
         let preface = incoming.read_preface().await;
         if !preface.is_ok_and(|preface| *preface == *CACHED_GREETING) {
             let detail = "database sessions require an authenticated caller".to_owned();
-            return Err(OpenRejection { result: OpenResult::Denied, detail });
+            return Err(OpenRejection {
+                result: OpenResult::Denied,
+                detail,
+            });
         }
         let greeting = match self.0.targets.states.current(name, resource) {
-            Some(target) => self.0.logins.greetings.get(target, resource.probe != HealthCheckMode::Off).await,
+            Some(target) => {
+                self.0
+                    .logins
+                    .greetings
+                    .get(target, resource.probe != HealthCheckMode::Off)
+                    .await
+            }
             None => None,
         };
         Ok(SessionBackend::Reply(greeting.unwrap_or_default()))
@@ -543,14 +651,18 @@ impl SessionHandler {
         let original = request.resource.clone();
         let target = one.target().cloned();
         let is_current = Box::new(move || {
-            targets.selected_resource(&key).is_ok_and(|resource| resource == original)
+            targets
+                .selected_resource(&key)
+                .is_ok_and(|resource| resource == original)
                 && targets.states.current(&key, &original) == target.as_ref()
         });
-        let mut exchange =
-            applications.open_http_session(name, upstream, preface, time_limit, is_current).await?;
+        let mut exchange = applications
+            .open_http_session(name, upstream, preface, time_limit, is_current)
+            .await?;
         // An idle connection would occupy one of the target's slots.
         exchange.may_pool = one.max_sessions.is_none();
-        if let (Some(first), ResourceKind::Http(target, http)) = (request.resource.target(), &one.kind)
+        if let (Some(first), ResourceKind::Http(target, http)) =
+            (request.resource.target(), &one.kind)
             && first != target
         {
             exchange.fallback_rewriter = Some(OriginRewriter::for_fallback(first, target, http));
@@ -577,7 +689,11 @@ impl SessionHandler {
         });
         is_allowed.then(|| {
             self.0.metrics.open_count.increment(1.0);
-            SessionPermit { handler: self.0.clone(), resource_slot: None, is_in_metrics: true }
+            SessionPermit {
+                handler: self.0.clone(),
+                resource_slot: None,
+                is_in_metrics: true,
+            }
         })
     }
 }
@@ -628,9 +744,10 @@ impl SessionBackend {
                 match completed {
                     Ok(Some(stream)) => stream.splice(session, ResetReason::TargetReset).await,
                     Ok(None) => close_gracefully(session).await,
-                    Err(error) => {
-                        SpliceReport { end: SpliceOutcome::Socket(error), ..close_gracefully(session).await }
-                    }
+                    Err(error) => SpliceReport {
+                        end: SpliceOutcome::Socket(error),
+                        ..close_gracefully(session).await
+                    },
                 }
             }
             Self::Reply(reply) => {
@@ -652,14 +769,18 @@ async fn read_preface(
         return Ok(SessionPreface::None);
     }
     let bytes = incoming.read_preface().await;
-    let bytes =
-        bytes.map_err(|reset| OpenRejection { result: OpenResult::Busy, detail: reset.to_string() })?;
+    let bytes = bytes.map_err(|reset| OpenRejection {
+        result: OpenResult::Busy,
+        detail: reset.to_string(),
+    })?;
     let preface = match &resource.kind {
         ResourceKind::Tcp(_) => None,
         ResourceKind::Login(server) => {
             let backend = backend_for(server.protocol);
             let is_cancel = backend.is_cancel_request(&bytes);
-            backend.recognizes_preface(&bytes).then_some(SessionPreface::Login { bytes, is_cancel })
+            backend
+                .recognizes_preface(&bytes)
+                .then_some(SessionPreface::Login { bytes, is_cancel })
         }
         ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
             HttpPreface::parse(&bytes).map(SessionPreface::Http)
@@ -679,7 +800,14 @@ fn dial_attempt_for_trace(
         Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
         Err(failure) => (None, failure.open_result(), failure.to_string()),
     };
-    DialAttempt { target: resource.target().cloned(), peer, result, detail, start, duration: elapsed }
+    DialAttempt {
+        target: resource.target().cloned(),
+        peer,
+        result,
+        detail,
+        start,
+        duration: elapsed,
+    }
 }
 
 /// Closes a session gracefully after its final response.
@@ -689,7 +817,11 @@ async fn close_gracefully(session: SessionStream) -> SpliceReport {
     // Wait for the caller to close: dropping the session earlier would reset it.
     let drain_input = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
     let _ = timeout(CLOSE_TIMEOUT, drain_input).await;
-    SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceOutcome::Finished }
+    SpliceReport {
+        to_socket: 0,
+        from_socket: meter.sent(),
+        end: SpliceOutcome::Finished,
+    }
 }
 
 /// Counts toward the session limit until dropped.
@@ -723,7 +855,10 @@ struct OpenRejection {
 
 impl From<LoginFailure> for OpenRejection {
     fn from(failure: LoginFailure) -> Self {
-        Self { result: failure.open_result(), detail: failure.to_string() }
+        Self {
+            result: failure.open_result(),
+            detail: failure.to_string(),
+        }
     }
 }
 
@@ -731,13 +866,17 @@ impl From<LoginFailure> for OpenRejection {
 fn config_mismatch_rejection() -> OpenRejection {
     OpenRejection {
         result: OpenResult::Unknown,
-        detail: "the agent and the gateway have different versions of this resource's config".to_owned(),
+        detail: "the agent and the gateway have different versions of this resource's config"
+            .to_owned(),
     }
 }
 
 impl From<DialFailure> for OpenRejection {
     fn from(failure: DialFailure) -> Self {
-        Self { result: failure.open_result(), detail: failure.to_string() }
+        Self {
+            result: failure.open_result(),
+            detail: failure.to_string(),
+        }
     }
 }
 

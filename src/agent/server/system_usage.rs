@@ -39,7 +39,9 @@ impl ProcessUsage {
             resident_bytes: resident_bytes(),
             open_fds: count_open_fds().ok(),
             cpu_seconds: parse_process_ticks(&stat).map(seconds),
-            started_s: stat_field(&stat, 22).zip(boot_time).map(|(ticks, boot)| boot as f64 + seconds(ticks)),
+            started_s: stat_field(&stat, 22)
+                .zip(boot_time)
+                .map(|(ticks, boot)| boot as f64 + seconds(ticks)),
         }
     }
 }
@@ -67,8 +69,12 @@ impl DiskSpace {
 
 /// Returns the used and the usable bytes of the file system that contains `path`.
 pub(crate) fn disk_usage(path: &Path) -> Option<(u64, u64)> {
-    DiskSpace::of(path)
-        .map(|space| (space.used_bytes, space.used_bytes.saturating_add(space.available_bytes)))
+    DiskSpace::of(path).map(|space| {
+        (
+            space.used_bytes,
+            space.used_bytes.saturating_add(space.available_bytes),
+        )
+    })
 }
 
 /// Returns the host's busy and total CPU time since boot, in milliseconds.
@@ -87,7 +93,9 @@ pub(crate) fn fd_usage() -> Option<(u64, u64)> {
         match count_open_fds() {
             Ok(open) => Some((open, limit)),
             // No descriptor was left for listing the directory.
-            Err(error) => (Errno::from_io_error(&error) == Some(Errno::MFILE)).then_some((limit, limit)),
+            Err(error) => {
+                (Errno::from_io_error(&error) == Some(Errno::MFILE)).then_some((limit, limit))
+            }
         }
     }
     #[cfg(not(unix))]
@@ -98,7 +106,11 @@ pub(crate) fn fd_usage() -> Option<(u64, u64)> {
 pub(crate) fn resident_bytes() -> Option<u64> {
     #[cfg(unix)]
     {
-        let pages: u64 = read_proc("self/statm")?.split_ascii_whitespace().nth(1)?.parse().ok()?;
+        let pages: u64 = read_proc("self/statm")?
+            .split_ascii_whitespace()
+            .nth(1)?
+            .parse()
+            .ok()?;
         Some(pages * rustix::param::page_size() as u64)
     }
     #[cfg(not(unix))]
@@ -129,15 +141,24 @@ fn clock_ticks_per_second() -> u64 {
 /// Returns busy and total ticks from `/proc/stat`. Idle and I/O wait time are not busy. Guest time is already
 /// included in user time.
 fn parse_host_ticks(stat: &str) -> Option<(u64, u64)> {
-    let fields: Vec<u64> =
-        stat.lines().next()?.split_ascii_whitespace().skip(1).flat_map(str::parse).collect();
+    let fields: Vec<u64> = stat
+        .lines()
+        .next()?
+        .split_ascii_whitespace()
+        .skip(1)
+        .flat_map(str::parse)
+        .collect();
     let total: u64 = fields.iter().take(8).sum();
     let idle = fields.get(3)? + fields.get(4)?;
     Some((total.saturating_sub(idle), total))
 }
 
 fn parse_boot_time(stat: &str) -> Option<u64> {
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
+    stat.lines()
+        .find_map(|line| line.strip_prefix("btime "))?
+        .trim()
+        .parse()
+        .ok()
 }
 
 fn parse_process_ticks(stat: &str) -> Option<u64> {
@@ -147,7 +168,12 @@ fn parse_process_ticks(stat: &str) -> Option<u64> {
 /// Returns field `number` of `/proc/PID/stat` as an integer. `number` must be at least 3, because parsing
 /// starts after field 2, the process name.
 fn stat_field(stat: &str, number: usize) -> Option<u64> {
-    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(number - 3)?.parse().ok()
+    stat.rsplit_once(')')?
+        .1
+        .split_ascii_whitespace()
+        .nth(number - 3)?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -182,7 +208,10 @@ mod tests {
     fn disk_space_is_reported_only_for_existing_paths() {
         let dir = tempfile::tempdir().unwrap();
         let space = DiskSpace::of(dir.path()).unwrap();
-        assert!(space.available_bytes > 0 && space.available_bytes <= space.size_bytes, "{space:?}");
+        assert!(
+            space.available_bytes > 0 && space.available_bytes <= space.size_bytes,
+            "{space:?}"
+        );
         assert!(DiskSpace::of(&dir.path().join("missing")).is_none());
     }
 }

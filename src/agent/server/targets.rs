@@ -126,7 +126,10 @@ impl TargetDialer {
 
     /// Sets the addresses on which this agent listens, so that connections to them are refused.
     pub(crate) fn with_listeners(self, listeners: impl IntoIterator<Item = SocketAddr>) -> Self {
-        Self { listeners: listeners.into_iter().collect(), ..self }
+        Self {
+            listeners: listeners.into_iter().collect(),
+            ..self
+        }
     }
 
     pub(crate) fn with_pause(self, is_paused: watch::Receiver<bool>) -> Self {
@@ -134,12 +137,19 @@ impl TargetDialer {
     }
 
     fn check_not_paused(&self) -> Result<(), DialFailure> {
-        if *self.is_paused.borrow() { Err(DialFailure::Paused) } else { Ok(()) }
+        if *self.is_paused.borrow() {
+            Err(DialFailure::Paused)
+        } else {
+            Ok(())
+        }
     }
 
     /// Sets the agent's own name, labels and quick-start declaration, which a resource's selector must match.
     pub(crate) fn with_declaration(self, name: String, attributes: AgentAttributes) -> Self {
-        Self { own: Some(Arc::new(OwnDeclaration { name, attributes })), ..self }
+        Self {
+            own: Some(Arc::new(OwnDeclaration { name, attributes })),
+            ..self
+        }
     }
 
     /// Returns the resource called `name`, if it selects this agent. An agent that has dropped a label or its
@@ -150,10 +160,17 @@ impl TargetDialer {
         let resource = view.state.config.resources.get(name);
         let resource = resource.ok_or_else(|| DialFailure::UnknownResource(name.to_string()))?;
         let is_selected = match self.own.as_deref() {
-            Some(own) => resource.agents.rank(name, view.me, &own.name, &own.attributes).is_some(),
+            Some(own) => resource
+                .agents
+                .rank(name, view.me, &own.name, &own.attributes)
+                .is_some(),
             None => view.state.selects(view.me, name),
         };
-        if is_selected { Ok(resource.clone()) } else { Err(DialFailure::NotSelected(name.to_string())) }
+        if is_selected {
+            Ok(resource.clone())
+        } else {
+            Err(DialFailure::NotSelected(name.to_string()))
+        }
     }
 
     /// Subscribes to the view whose config this dialer follows.
@@ -168,11 +185,17 @@ impl TargetDialer {
 
     /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
     pub(crate) fn with_outcome_sender(self, outcomes: mpsc::Sender<DialOutcome>) -> Self {
-        Self { outcomes: Some(outcomes), ..self }
+        Self {
+            outcomes: Some(outcomes),
+            ..self
+        }
     }
 
     pub(crate) fn dial_rules(&self) -> DialRules {
-        DialRules { revision: self.view.borrow().state.revision, site_config: self.egress.config() }
+        DialRules {
+            revision: self.view.borrow().state.revision,
+            site_config: self.egress.config(),
+        }
     }
 
     /// Connects to the target of the resource called `name`, for the caller at address `caller`.
@@ -189,13 +212,20 @@ impl TargetDialer {
         let unknown = || DialFailure::UnknownResource(name.to_string());
         let resource = resource.ok_or_else(unknown)?;
         let target = resource.target().ok_or_else(unknown)?;
-        let source = resource.proxy_protocol.then(|| ProxySource::Caller(caller.to_owned()));
-        let result = self.dial_for_caller(target, source.as_ref(), time_limit).await;
+        let source = resource
+            .proxy_protocol
+            .then(|| ProxySource::Caller(caller.to_owned()));
+        let result = self
+            .dial_for_caller(target, source.as_ref(), time_limit)
+            .await;
         if let (HealthCheckMode::Off, Some(outcomes)) = (resource.probe, &self.outcomes) {
             let failure = result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.
-            let _ =
-                outcomes.try_send(DialOutcome { resource: name.clone(), target: target.clone(), failure });
+            let _ = outcomes.try_send(DialOutcome {
+                resource: name.clone(),
+                target: target.clone(),
+                failure,
+            });
         }
         result
     }
@@ -210,24 +240,43 @@ impl TargetDialer {
         let mut socket = self.dial(target, time_limit).await?;
         if let Some(proxy_source) = proxy_source {
             let sent = send_proxy_protocol_header(&mut socket, proxy_source).await;
-            sent.map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
+            sent.map_err(|source| DialFailure::Internal {
+                target: target.clone(),
+                source,
+            })?;
         }
         Ok(socket)
     }
 
     /// Connects to `target` if all rules allow it. DNS resolution may exceed `time_limit` by up to
     /// [`DNS_GRACE_PERIOD`].
-    pub(crate) async fn dial(&self, target: &Target, time_limit: Duration) -> Result<TcpStream, DialFailure> {
-        let socket = self.resolve_and_connect(target, time_limit, TcpSocket::connect).await?;
+    pub(crate) async fn dial(
+        &self,
+        target: &Target,
+        time_limit: Duration,
+    ) -> Result<TcpStream, DialFailure> {
+        let socket = self
+            .resolve_and_connect(target, time_limit, TcpSocket::connect)
+            .await?;
         let dead_peer_timeout = self.egress.config().dead_peer_timeout;
-        set_nodelay_and_keepalive(&socket, dead_peer_timeout)
-            .map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
+        set_nodelay_and_keepalive(&socket, dead_peer_timeout).map_err(|source| {
+            DialFailure::Internal {
+                target: target.clone(),
+                source,
+            }
+        })?;
         Ok(socket)
     }
 
     /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open_healthcheck`]).
-    pub(crate) async fn probe(&self, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
-        self.resolve_and_connect(target, time_limit, half_open_healthcheck::connect_half_open).await.map(drop)
+    pub(crate) async fn probe(
+        &self,
+        target: &Target,
+        time_limit: Duration,
+    ) -> Result<(), DialFailure> {
+        self.resolve_and_connect(target, time_limit, half_open_healthcheck::connect_half_open)
+            .await
+            .map(drop)
     }
 
     /// Checks that `target` resolves and that all rules allow it, without sending it a packet.
@@ -236,15 +285,27 @@ impl TargetDialer {
         target: &Target,
         time_limit: Duration,
     ) -> Result<(), DialFailure> {
-        let resolved =
-            timeout_at(Instant::now() + time_limit + DNS_GRACE_PERIOD, self.resolve_allowed(target)).await;
-        resolved.map_err(|_| DialFailure::Timeout { target: target.clone(), after: time_limit })?.map(drop)
+        let resolved = timeout_at(
+            Instant::now() + time_limit + DNS_GRACE_PERIOD,
+            self.resolve_allowed(target),
+        )
+        .await;
+        resolved
+            .map_err(|_| DialFailure::Timeout {
+                target: target.clone(),
+                after: time_limit,
+            })?
+            .map(drop)
     }
 
     /// Returns whether [`Self::dial`] could connect to `address` now: `target` still resolves to it, and all
     /// rules allow it.
     pub(crate) async fn resolves_to(&self, target: &Target, address: IpAddr) -> bool {
-        let resolved = timeout_at(Instant::now() + DNS_GRACE_PERIOD, self.resolve_allowed(target)).await;
+        let resolved = timeout_at(
+            Instant::now() + DNS_GRACE_PERIOD,
+            self.resolve_allowed(target),
+        )
+        .await;
         matches!(resolved, Ok(Ok(allowed)) if allowed.iter().any(|found| found.ip() == address))
     }
 
@@ -257,10 +318,15 @@ impl TargetDialer {
         let deadline = Instant::now() + time_limit + DNS_GRACE_PERIOD;
         let dns_timed_out = |_| {
             let source = io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out");
-            DialFailure::Dns { host: target.host().to_owned(), source }
+            DialFailure::Dns {
+                host: target.host().to_owned(),
+                source,
+            }
         };
-        let allowed =
-            timeout_at(deadline, self.resolve_allowed(target)).await.map_err(dns_timed_out).flatten();
+        let allowed = timeout_at(deadline, self.resolve_allowed(target))
+            .await
+            .map_err(dns_timed_out)
+            .flatten();
         let denied_by = match &allowed {
             Err(DialFailure::Denied { rule_set, .. }) => Some(rule_set.into_str()),
             Err(DialFailure::AgentListener { .. }) => Some("listener"),
@@ -276,14 +342,22 @@ impl TargetDialer {
             async move { connecting?.await }
         });
         let connected = timeout_at(deadline.min(Instant::now() + time_limit), connecting).await;
-        let timed_out = |_| DialFailure::Timeout { target: target.clone(), after: time_limit };
-        connected.map_err(timed_out)?.map_err(|error| DialFailure::from_connect_error(target, error))
+        let timed_out = |_| DialFailure::Timeout {
+            target: target.clone(),
+            after: time_limit,
+        };
+        connected
+            .map_err(timed_out)?
+            .map_err(|error| DialFailure::from_connect_error(target, error))
     }
 
     /// Resolves `target` to the addresses that all rules allow.
     async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
         self.check_not_paused()?;
-        let failed = |source| DialFailure::Dns { host: target.host().to_owned(), source };
+        let failed = |source| DialFailure::Dns {
+            host: target.host().to_owned(),
+            source,
+        };
         let mut addresses = self.resolver.resolve(target.host()).await.map_err(failed)?;
         addresses.truncate(MAX_ADDRESSES);
         self.reject_agent_listeners(target, &addresses).await?;
@@ -297,7 +371,10 @@ impl TargetDialer {
             &names,
         )?;
         self.resolved.record(target, &addresses);
-        Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port())).collect())
+        Ok(addresses
+            .into_iter()
+            .map(|ip| SocketAddr::new(ip, target.port()))
+            .collect())
     }
 }
 
@@ -314,15 +391,23 @@ pub(crate) fn filter_allowed_addresses(
     let mut allowed = Vec::with_capacity(addresses.len());
     for &address in addresses {
         // Check the egress policy first, so that the site's operator sees it named in the error.
-        let decision =
-            site.check_site_policy(target, address, names).map_err(|denial| (RuleSet::Site, denial));
+        let decision = site
+            .check_site_policy(target, address, names)
+            .map_err(|denial| (RuleSet::Site, denial));
         let decision = decision.and_then(|()| {
-            group.check_group_policy(target, address).map_err(|denial| (RuleSet::Group, denial))
+            group
+                .check_group_policy(target, address)
+                .map_err(|denial| (RuleSet::Group, denial))
         });
         match decision {
             Ok(()) => allowed.push(address),
             Err((rule_set, denial)) => {
-                let denied = DialFailure::Denied { target: target.clone(), address, rule_set, denial };
+                let denied = DialFailure::Denied {
+                    target: target.clone(),
+                    address,
+                    rule_set,
+                    denial,
+                };
                 first_denial = first_denial.or(Some(denied));
             }
         }
@@ -333,11 +418,15 @@ pub(crate) fn filter_allowed_addresses(
     }
 }
 
-async fn send_proxy_protocol_header(socket: &mut TcpStream, source: &ProxySource) -> io::Result<()> {
+async fn send_proxy_protocol_header(
+    socket: &mut TcpStream,
+    source: &ProxySource,
+) -> io::Result<()> {
     let header = match source {
-        ProxySource::Caller(caller) => {
-            proxy_protocol::encode_header(caller.parse().map_err(io::Error::other)?, socket.peer_addr()?)
-        }
+        ProxySource::Caller(caller) => proxy_protocol::encode_header(
+            caller.parse().map_err(io::Error::other)?,
+            socket.peer_addr()?,
+        ),
         ProxySource::HealthCheck => proxy_protocol::encode_local_header(),
     };
     // These are the connection's first bytes, so the send buffer has space and this does not block.

@@ -41,7 +41,10 @@ pub(crate) struct TestSite {
 impl TestSite {
     pub(crate) fn new() -> Self {
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
-        Self { authority, temp_dir: tempfile::tempdir().unwrap() }
+        Self {
+            authority,
+            temp_dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -54,12 +57,28 @@ impl TestSite {
         let agent = AgentId::from_random(agent);
         let group = GroupId::from_random(group);
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
-        let ids = AgentIds { agent, group, group_name: "site".into() };
-        data_dir.store_identity(&ids, &self.issue_certificate(&csr, group, agent)).unwrap();
-        Arc::new(data_dir.load_identity(Some(&self.authority.bundle_pem())).unwrap().unwrap())
+        let ids = AgentIds {
+            agent,
+            group,
+            group_name: "site".into(),
+        };
+        data_dir
+            .store_identity(&ids, &self.issue_certificate(&csr, group, agent))
+            .unwrap();
+        Arc::new(
+            data_dir
+                .load_identity(Some(&self.authority.bundle_pem()))
+                .unwrap()
+                .unwrap(),
+        )
     }
 
-    pub(crate) fn issue_certificate(&self, csr: &[u8], group: GroupId, agent: AgentId) -> IssuedCertificate {
+    pub(crate) fn issue_certificate(
+        &self,
+        csr: &[u8],
+        group: GroupId,
+        agent: AgentId,
+    ) -> IssuedCertificate {
         self.issue_certificate_at(csr, group, agent, SystemTime::now())
     }
 
@@ -73,8 +92,14 @@ impl TestSite {
     ) -> IssuedCertificate {
         let request = AgentCsr::parse(csr).unwrap();
         let lifetime = Duration::from_secs(3_600);
-        let issued = self.authority.issue_agent(&request, group, agent, now, lifetime).unwrap();
-        IssuedCertificate { certificate: issued.pem, bundle: self.authority.bundle_pem() }
+        let issued = self
+            .authority
+            .issue_agent(&request, group, agent, now, lifetime)
+            .unwrap();
+        IssuedCertificate {
+            certificate: issued.pem,
+            bundle: self.authority.bundle_pem(),
+        }
     }
 
     /// Starts a Raft member with a peer listener.
@@ -91,8 +116,12 @@ impl TestSite {
             data_dir: self.path(&format!("agent-{agent}-{group}")),
             profile: RaftProfile::Lan,
         };
-        let dialer =
-            TlsPeerDialer::new(&identity, fixed_egress_policy(permissive_config()), &address).unwrap();
+        let dialer = TlsPeerDialer::new(
+            &identity,
+            fixed_egress_policy(permissive_config()),
+            &address,
+        )
+        .unwrap();
         let group = Group::open(options, Arc::new(dialer)).await.unwrap();
         group.set_gateway_keys(&[*GATEWAY_KEY.verifier().public_key()]);
         let stop = CancellationToken::new();
@@ -100,7 +129,13 @@ impl TestSite {
         let served = group.clone();
         let stop_serving = stop.clone();
         tokio::spawn(async move { listener.run(served, stop_serving).await });
-        TestMember { id: identity.ids.agent, group, identity, address, stop }
+        TestMember {
+            id: identity.ids.agent,
+            group,
+            identity,
+            address,
+            stop,
+        }
     }
 }
 
@@ -113,8 +148,16 @@ pub(crate) fn with_signed_resource(
     name: &str,
     resource: Resource,
 ) -> SignedConfig {
-    let input = RevisionInput { group, key: &*GATEWAY_KEY, ..testing::input_at(base.revision() + 1) };
-    base.edit(vec![testing::resource(name.parse().unwrap(), resource)], input).unwrap_or_else(|| base.clone())
+    let input = RevisionInput {
+        group,
+        key: &*GATEWAY_KEY,
+        ..testing::input_at(base.revision() + 1)
+    };
+    base.edit(
+        vec![testing::resource(name.parse().unwrap(), resource)],
+        input,
+    )
+    .unwrap_or_else(|| base.clone())
 }
 
 /// A Raft member without the rest of an agent.
@@ -130,11 +173,15 @@ pub(crate) struct TestMember {
 impl TestMember {
     /// Returns a handle to the group's sealed secrets.
     pub(crate) fn sealed_secrets(&self) -> SealedSecrets {
-        SealedSecrets { group: self.identity.ids.group, view: self.group.watch_view() }
+        SealedSecrets {
+            group: self.identity.ids.group,
+            view: self.group.watch_view(),
+        }
     }
 
     pub(crate) async fn put_tcp_resource(&self, name: &str, target: &str) -> u64 {
-        self.put_resource(name, Resource::new(target.parse().unwrap())).await
+        self.put_resource(name, Resource::new(target.parse().unwrap()))
+            .await
     }
 
     pub(crate) async fn put_resource(&self, name: &str, resource: Resource) -> u64 {
@@ -145,7 +192,11 @@ impl TestMember {
         let request = RequestId(rand::random());
         let deadline = Instant::now() + TEST_TIMEOUT;
         let result = loop {
-            match self.group.propose(request, command.clone(), TEST_TIMEOUT).await {
+            match self
+                .group
+                .propose(request, command.clone(), TEST_TIMEOUT)
+                .await
+            {
                 // One slow fsync looks like a lost quorum. The group applies each request ID once.
                 Err(ProposeError::NoQuorum { .. }) if Instant::now() < deadline => {}
                 result => break result,

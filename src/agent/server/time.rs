@@ -7,13 +7,17 @@ use serde::Serializer;
 
 /// Serializes milliseconds since the Unix epoch as an RFC 3339 timestamp.
 pub(crate) fn serialize_rfc3339<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    let time = i64::try_from(*ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let time = i64::try_from(*ms)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok());
     serializer.collect_str(&time.unwrap_or(Timestamp::MAX))
 }
 
 /// Returns the current time in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 

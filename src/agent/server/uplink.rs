@@ -67,7 +67,10 @@ pub struct UplinkStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct GatewayOutage {
     /// When the outage began, in milliseconds since the Unix epoch.
-    #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
+    #[serde(
+        rename = "start_time",
+        serialize_with = "crate::time::serialize_rfc3339"
+    )]
     since_ms: u64,
     /// The error of the last connection attempt. Empty until one has failed.
     pub(crate) error: String,
@@ -119,8 +122,13 @@ impl ConnectedTunnels {
         self.draining.cancel();
         let deadline = tokio::time::Instant::now() + time_limit;
         let handles = self.handles();
-        let drains = handles.iter().map(|handle| handle.drain(time_limit, detail));
-        let terminated: usize = futures_util::future::join_all(drains).await.into_iter().sum();
+        let drains = handles
+            .iter()
+            .map(|handle| handle.drain(time_limit, detail));
+        let terminated: usize = futures_util::future::join_all(drains)
+            .await
+            .into_iter()
+            .sum();
         terminated + self.bundles.drain(deadline).await
     }
 
@@ -128,7 +136,9 @@ impl ConnectedTunnels {
     pub(crate) async fn close(&self, time_limit: Duration) {
         self.draining.cancel();
         let handles = self.handles();
-        handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
+        handles
+            .iter()
+            .for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
         let closed = futures_util::future::join_all(handles.iter().map(TunnelHandle::closed));
         // Any tunnel that is still open closes when the process exits.
         let _ = tokio::time::timeout(time_limit, closed).await;
@@ -164,8 +174,9 @@ impl Uplink {
             bundles: context.bundles.clone(),
             draining: context.draining.clone(),
         };
-        let machine = uplink::Uplink::with_addresses(slots, context.gateways.addresses(), Instant::now())
-            .spread_by(rand::random());
+        let machine =
+            uplink::Uplink::with_addresses(slots, context.gateways.addresses(), Instant::now())
+                .spread_by(rand::random());
         let uplink = Self {
             context,
             machine,
@@ -211,7 +222,11 @@ impl Uplink {
 
     fn execute_command(&self, command: UplinkCommand) {
         match command {
-            UplinkCommand::Dial { slot, gateway, epoch: connection_seq } => {
+            UplinkCommand::Dial {
+                slot,
+                gateway,
+                epoch: connection_seq,
+            } => {
                 let tunnel = TunnelTask {
                     slot,
                     connection_seq,
@@ -230,7 +245,11 @@ impl Uplink {
                 self.tasks.spawn(tunnel.run());
             }
             UplinkCommand::Release { slot, epoch } => {
-                tracing::info!(slot, connection_seq = epoch, "tunnel moved to another gateway or URL");
+                tracing::info!(
+                    slot,
+                    connection_seq = epoch,
+                    "tunnel moved to another gateway or URL"
+                );
                 if let Some(handle) = self.tunnels.connected.lock().get(&epoch) {
                     handle.close(CloseReason::Recycled, "tunnel moved to another gateway");
                 }
@@ -250,7 +269,8 @@ impl Uplink {
 
     fn handle_advertisement(&mut self, urls: &[GatewayUrl]) {
         let before = self.machine.addresses();
-        self.machine.on_advertised(urls, Instant::now(), now_ms() / 1_000, rand::random());
+        self.machine
+            .on_advertised(urls, Instant::now(), now_ms() / 1_000, rand::random());
         if self.machine.addresses() != before {
             let urls: Vec<_> = urls.iter().map(ToString::to_string).collect();
             tracing::info!(urls = urls.join(", "), "advertised gateway URLs changed");
@@ -258,7 +278,11 @@ impl Uplink {
     }
 
     fn handle_event(&mut self, update: TunnelUpdate) {
-        let TunnelUpdate { slot, connection_seq, event } = update;
+        let TunnelUpdate {
+            slot,
+            connection_seq,
+            event,
+        } = update;
         let now = Instant::now();
         let random = rand::random();
         match event {
@@ -266,55 +290,84 @@ impl Uplink {
                 self.refusal = None;
                 self.machine.on_connected(slot, connection_seq, now);
             }
-            TunnelEvent::Replica(id) => self.machine.on_replica_identified(slot, connection_seq, id),
+            TunnelEvent::Replica(id) => {
+                self.machine.on_replica_identified(slot, connection_seq, id)
+            }
             TunnelEvent::Declined => {
                 tracing::debug!(slot, "reached the same gateway again, keeping the tunnel");
-                self.machine.on_disconnected(slot, connection_seq, DisconnectReason::Duplicate, now, random);
+                self.machine.on_disconnected(
+                    slot,
+                    connection_seq,
+                    DisconnectReason::Duplicate,
+                    now,
+                    random,
+                );
             }
             TunnelEvent::Verified => {
                 self.is_displaced = false;
                 self.machine.on_verified(slot, connection_seq, now);
             }
             TunnelEvent::Displaced => self.is_displaced = self.machine.verified_tunnel_count() == 0,
-            TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),
+            TunnelEvent::Draining => {
+                self.machine
+                    .on_gateway_draining(slot, connection_seq, now, random)
+            }
             TunnelEvent::Ended {
                 reason: reason @ (DisconnectReason::Unreachable | DisconnectReason::ProxyRefused),
                 detail,
             } if self.machine.is_trial(slot, connection_seq) => {
-                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => "trial_failed").increment(1);
+                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => "trial_failed")
+                    .increment(1);
                 log_failed_trial(&detail, self.machine.is_retry(slot, connection_seq));
-                self.machine.on_disconnected(slot, connection_seq, reason, now, random);
+                self.machine
+                    .on_disconnected(slot, connection_seq, reason, now, random);
             }
             TunnelEvent::HandedOver => self.machine.on_gateway_handover(slot, connection_seq, now),
             TunnelEvent::Ended { reason, detail } => {
-                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.into_str()).increment(1);
+                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.into_str())
+                    .increment(1);
                 self.refusal = match reason {
                     DisconnectReason::ProxyRefused => Some(ConditionKind::ProxyRejected),
                     DisconnectReason::Fenced => Some(ConditionKind::IdentityInUse),
                     DisconnectReason::VersionMismatch => Some(ConditionKind::VersionMismatch),
                     _ => None,
                 };
-                self.machine.on_disconnected(slot, connection_seq, reason, now, random);
-                let wait = self.machine.next_dial_time(slot).map(|next| next.saturating_duration_since(now));
+                self.machine
+                    .on_disconnected(slot, connection_seq, reason, now, random);
+                let wait = self
+                    .machine
+                    .next_dial_time(slot)
+                    .map(|next| next.saturating_duration_since(now));
                 log_tunnel_end(slot, reason, &detail, wait);
-                self.outage
-                    .send_if_modified(|outage| outage.as_mut().map(|outage| outage.error = detail).is_some());
+                self.outage.send_if_modified(|outage| {
+                    outage
+                        .as_mut()
+                        .map(|outage| outage.error = detail)
+                        .is_some()
+                });
             }
         }
     }
 
     fn publish_status(&self) {
-        self.context.gateways.publish(self.machine.addresses(), self.machine.urls_in_use());
+        self.context
+            .gateways
+            .publish(self.machine.addresses(), self.machine.urls_in_use());
         let status = UplinkStatus {
             verified: self.machine.verified_tunnel_count(),
             revoked: self.machine.is_revoked(),
             refusal: self.refusal,
             is_displaced: self.is_displaced,
         };
-        let changed = self.status.send_if_modified(|current| std::mem::replace(current, status) != status);
+        let changed = self
+            .status
+            .send_if_modified(|current| std::mem::replace(current, status) != status);
         if changed {
             ::metrics::gauge!(metrics::TUNNELS).set(status.verified as f64);
-            self.context.control.group.set_has_tunnel(status.verified > 0);
+            self.context
+                .control
+                .group
+                .set_has_tunnel(status.verified > 0);
             self.outage.send_modify(|outage| match status.verified {
                 0 => drop(outage.get_or_insert_with(GatewayOutage::starting_now)),
                 _ => *outage = None,
@@ -325,7 +378,10 @@ impl Uplink {
 
 impl GatewayOutage {
     fn starting_now() -> Self {
-        Self { since_ms: now_ms(), error: String::new() }
+        Self {
+            since_ms: now_ms(),
+            error: String::new(),
+        }
     }
 }
 
@@ -337,12 +393,16 @@ fn log_failed_trial(detail: &str, is_retry: bool) {
     if is_retry {
         tracing::debug!(error = detail, "gateway URL is still unreachable");
     } else {
-        tracing::warn!(error = detail, "gateway URL is unreachable, using the others");
+        tracing::warn!(
+            error = detail,
+            "gateway URL is unreachable, using the others"
+        );
     }
 }
 
 fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Option<Duration>) {
-    let retry_in = wait.map(|wait| tracing::field::display(message_formatting::display_duration(wait)));
+    let retry_in =
+        wait.map(|wait| tracing::field::display(message_formatting::display_duration(wait)));
     match reason {
         DisconnectReason::Closed | DisconnectReason::Duplicate => {
             tracing::info!(slot, reason = %reason.into_str(), detail, retry_in, "tunnel closed");
@@ -365,7 +425,12 @@ fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Opt
             "another process is using this agent's identity; give each agent its own data directory"
         ),
         DisconnectReason::ProxyRefused => {
-            tracing::error!(slot, error = detail, retry_in, "proxy rejected the connection to the gateway");
+            tracing::error!(
+                slot,
+                error = detail,
+                retry_in,
+                "proxy rejected the connection to the gateway"
+            );
         }
         DisconnectReason::VersionMismatch => {
             tracing::error!(

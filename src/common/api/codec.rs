@@ -59,7 +59,11 @@ impl Buf for CountingBuf {
     }
 
     fn chunk(&self) -> &[u8] {
-        if self.is_exhausted() { &POISON[..POISON.len().min(self.bytes.len())] } else { &self.bytes }
+        if self.is_exhausted() {
+            &POISON[..POISON.len().min(self.bytes.len())]
+        } else {
+            &self.bytes
+        }
     }
 
     fn advance(&mut self, len: usize) {
@@ -110,9 +114,18 @@ mod tests {
     #[test]
     fn nested_lists_count_toward_the_limit() {
         let with_peers = |count| {
-            let report = SelfReport { relayed_peers: vec![String::new(); count], ..Default::default() };
-            let snapshot = GroupSnapshot { term: 7, self_: Some(report), ..Default::default() };
-            decode::<GroupSnapshot>(snapshot.encode_to_vec().into()).map(drop).map_err(|status| status.code())
+            let report = SelfReport {
+                relayed_peers: vec![String::new(); count],
+                ..Default::default()
+            };
+            let snapshot = GroupSnapshot {
+                term: 7,
+                self_: Some(report),
+                ..Default::default()
+            };
+            decode::<GroupSnapshot>(snapshot.encode_to_vec().into())
+                .map(drop)
+                .map_err(|status| status.code())
         };
         assert_eq!(with_peers(MAX_READS / 2 - 9), Ok(()));
         assert_eq!(with_peers(MAX_READS / 2), Err(tonic::Code::OutOfRange));
@@ -120,9 +133,14 @@ mod tests {
 
     #[test]
     fn decoding_stops_at_the_limit() {
-        let snapshot =
-            GroupSnapshot { members: vec![Member::default(); MAX_READS / 2], ..Default::default() };
-        let mut buffer = CountingBuf { bytes: snapshot.encode_to_vec().into(), reads: MAX_READS - 20 };
+        let snapshot = GroupSnapshot {
+            members: vec![Member::default(); MAX_READS / 2],
+            ..Default::default()
+        };
+        let mut buffer = CountingBuf {
+            bytes: snapshot.encode_to_vec().into(),
+            reads: MAX_READS - 20,
+        };
         let mut decoded = GroupSnapshot::default();
         assert!(decoded.merge(&mut buffer).is_err());
         assert_eq!(decoded.members.len(), 10);

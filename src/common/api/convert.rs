@@ -23,9 +23,13 @@ mod secret_metadata;
 mod tcp_stats;
 mod usage;
 
-pub use conditions::{conditions_to_proto, reported_conditions_from_proto, reported_conditions_to_proto};
+pub use conditions::{
+    conditions_to_proto, reported_conditions_from_proto, reported_conditions_to_proto,
+};
 pub use group_view_snapshot::{MAX_MEMBERS, Snapshot, snapshot_from_proto, snapshot_to_proto};
-pub use resources::{ResourceMessage, auth, callers, policy, read_type, resource_type, tls_mode, when_down};
+pub use resources::{
+    ResourceMessage, auth, callers, policy, read_type, resource_type, tls_mode, when_down,
+};
 pub use secret_metadata::secret_policy_to_proto;
 pub use tcp_stats::tcp_stats_to_proto;
 pub use usage::{set_usage, usage_from_proto, usage_to_proto};
@@ -49,7 +53,11 @@ pub enum ConvertError {
     #[error(transparent)]
     Statement(#[from] MalformedStatement),
     #[error("too many {what}: {found} exceeds the limit of {max}")]
-    TooMany { what: &'static str, found: usize, max: usize },
+    TooMany {
+        what: &'static str,
+        found: usize,
+        max: usize,
+    },
     #[error("{what} exceeds the limit of {max} bytes")]
     TooLong { what: &'static str, max: usize },
 }
@@ -60,11 +68,18 @@ pub enum ConvertError {
 ///
 /// Fails if the string is not an agent ID.
 pub fn parse_optional_agent_id(text: &str) -> Result<Option<AgentId>, ConvertError> {
-    if text.is_empty() { Ok(None) } else { Ok(Some(text.parse()?)) }
+    if text.is_empty() {
+        Ok(None)
+    } else {
+        Ok(Some(text.parse()?))
+    }
 }
 
 pub const fn config_version_to_proto(version: ConfigVersion) -> v1::ConfigVersion {
-    v1::ConfigVersion { revision: version.revision, id: version.id }
+    v1::ConfigVersion {
+        revision: version.revision,
+        id: version.id,
+    }
 }
 
 /// Decodes a version. An absent one is that of the empty config.
@@ -91,9 +106,10 @@ pub fn health_status_from_proto(value: i32) -> Result<HealthState, ConvertError>
         Ok(v1::HealthStatus::Up) => Ok(HealthState::Up),
         Ok(v1::HealthStatus::Suspect) => Ok(HealthState::Suspect),
         Ok(v1::HealthStatus::Down) => Ok(HealthState::Down),
-        Ok(v1::HealthStatus::Unspecified) | Err(_) => {
-            Err(ConvertError::UnknownEnumValue { field: "status", value })
-        }
+        Ok(v1::HealthStatus::Unspecified) | Err(_) => Err(ConvertError::UnknownEnumValue {
+            field: "status",
+            value,
+        }),
     }
 }
 
@@ -107,9 +123,10 @@ pub fn admin_state_from_proto(value: i32) -> Result<MemberAdminState, ConvertErr
         Ok(v1::AdminState::Enabled) => Ok(MemberAdminState::Enabled),
         Ok(v1::AdminState::Draining) => Ok(MemberAdminState::Draining),
         Ok(v1::AdminState::Disabled) => Ok(MemberAdminState::Disabled),
-        Ok(v1::AdminState::Unspecified) | Err(_) => {
-            Err(ConvertError::UnknownEnumValue { field: "admin_state", value })
-        }
+        Ok(v1::AdminState::Unspecified) | Err(_) => Err(ConvertError::UnknownEnumValue {
+            field: "admin_state",
+            value,
+        }),
     }
 }
 
@@ -131,7 +148,10 @@ pub fn role_from_proto(value: i32) -> Result<Option<MembershipRole>, ConvertErro
         Ok(v1::RaftRole::Unspecified) => Ok(None),
         Ok(v1::RaftRole::Voter) => Ok(Some(MembershipRole::Voter)),
         Ok(v1::RaftRole::Learner) => Ok(Some(MembershipRole::Learner)),
-        Err(_) => Err(ConvertError::UnknownEnumValue { field: "role", value }),
+        Err(_) => Err(ConvertError::UnknownEnumValue {
+            field: "role",
+            value,
+        }),
     }
 }
 

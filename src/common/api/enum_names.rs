@@ -26,7 +26,11 @@ pub fn label(json_name: &str) -> String {
 /// enum's `name`.
 pub fn json_name(name: &str, value: &str) -> String {
     let words = name.chars().filter(char::is_ascii_uppercase).count();
-    value.splitn(words + 1, '_').last().unwrap_or(value).to_lowercase()
+    value
+        .splitn(words + 1, '_')
+        .last()
+        .unwrap_or(value)
+        .to_lowercase()
 }
 
 macro_rules! api_enums {

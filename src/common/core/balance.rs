@@ -144,9 +144,15 @@ impl RoutingPlan {
     /// Whether the first choice is fit to be compared with a suspect. A member that was itself ejected for the
     /// resource is, because it may have recovered while the last one fails.
     fn is_usable_as_control(&self) -> bool {
-        let first = self.records.iter().find(|record| self.choices.first() == Some(&record.member));
+        let first = self
+            .records
+            .iter()
+            .find(|record| self.choices.first() == Some(&record.member));
         first.is_some_and(|record| {
-            matches!(record.excluded, None | Some(Exclusion::Outlier | Exclusion::Unreachable))
+            matches!(
+                record.excluded,
+                None | Some(Exclusion::Outlier | Exclusion::Unreachable)
+            )
         })
     }
 }
@@ -236,8 +242,11 @@ impl Balancer {
     /// Slow start applies only if other members are already warm, so a group that starts together shares the
     /// load immediately.
     pub fn on_connect(&mut self, agent: AgentId, now: Instant) {
-        let is_flapping =
-            self.disconnected.get(&agent).and_then(|past| past.flaps.suppressed_until(now)).is_some();
+        let is_flapping = self
+            .disconnected
+            .get(&agent)
+            .and_then(|past| past.flaps.suppressed_until(now))
+            .is_some();
         match self.remote.remove(&agent) {
             // It has been serving through a peer all along.
             true if !is_flapping => return,
@@ -245,22 +254,36 @@ impl Balancer {
             // Its last disconnect may have gone unnoticed.
             false => self.on_disconnect(agent, now),
         }
-        let others_warm = self.members.values().any(|stats| stats.is_past_slow_start(now));
+        let others_warm = self
+            .members
+            .values()
+            .any(|stats| stats.is_past_slow_start(now));
         let can_suppress = self.can_eject(agent, 1, now);
         let past = self.disconnected.get(&agent);
-        let suppressed_until =
-            past.and_then(|past| past.flaps.suppressed_until(now)).filter(|_| can_suppress);
-        let breaker = past.map(|past| past.breaker.after_restart()).unwrap_or_default();
-        self.members.insert(agent, MemberStats::new(now, !others_warm, breaker, suppressed_until));
+        let suppressed_until = past
+            .and_then(|past| past.flaps.suppressed_until(now))
+            .filter(|_| can_suppress);
+        let breaker = past
+            .map(|past| past.breaker.after_restart())
+            .unwrap_or_default();
+        self.members.insert(
+            agent,
+            MemberStats::new(now, !others_warm, breaker, suppressed_until),
+        );
     }
 
     /// Records that a member's last tunnel has closed.
     pub fn on_disconnect(&mut self, agent: AgentId, now: Instant) {
-        let Some(stats) = self.remove_member(agent) else { return };
-        self.disconnected
-            .retain(|_, past| !(past.flaps.has_decayed(now) && past.breaker.is_trip_count_expired(now)));
-        let fresh =
-            || DisconnectedMember { flaps: FlapPenalty::new(now), breaker: CircuitBreaker::default() };
+        let Some(stats) = self.remove_member(agent) else {
+            return;
+        };
+        self.disconnected.retain(|_, past| {
+            !(past.flaps.has_decayed(now) && past.breaker.is_trip_count_expired(now))
+        });
+        let fresh = || DisconnectedMember {
+            flaps: FlapPenalty::new(now),
+            breaker: CircuitBreaker::default(),
+        };
         let past = self.disconnected.entry(agent).or_insert_with(fresh);
         past.flaps.record_disconnect(now);
         past.breaker = stats.breaker().clone();
@@ -273,9 +296,14 @@ impl Balancer {
         }
         for agent in at_peers {
             if !self.members.contains_key(&agent) {
-                let others_warm = self.members.values().any(|stats| stats.is_past_slow_start(now));
-                self.members
-                    .insert(agent, MemberStats::new(now, !others_warm, CircuitBreaker::default(), None));
+                let others_warm = self
+                    .members
+                    .values()
+                    .any(|stats| stats.is_past_slow_start(now));
+                self.members.insert(
+                    agent,
+                    MemberStats::new(now, !others_warm, CircuitBreaker::default(), None),
+                );
                 self.remote.insert(agent);
             }
         }
@@ -296,7 +324,8 @@ impl Balancer {
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.turns.retain(|resource, _| exists(resource));
         self.paths.retain(|resource, _| exists(resource));
-        self.rebalancing_until.retain(|resource, _| exists(resource));
+        self.rebalancing_until
+            .retain(|resource, _| exists(resource));
     }
 
     /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh
@@ -310,7 +339,10 @@ impl Balancer {
     ) -> RoutingPlan {
         let mut random = SplitMix64(random);
         if self.paths_at(request.resource, request.revision).is_none() {
-            self.paths.insert(request.resource.clone(), PathBreakers::new(request.revision));
+            self.paths.insert(
+                request.resource.clone(),
+                PathBreakers::new(request.revision),
+            );
         }
         let usual = ranking::rank_candidates(self, request, candidates, &[], &mut random, now);
         let plan = self.compare_suspect(usual, request, candidates, &mut random, now);
@@ -319,7 +351,11 @@ impl Balancer {
                 stats.on_selected(now);
             }
             // A session that a peer gateway has sent to one member has already taken its turn there.
-            if let Some(turns) = self.turns.get_mut(request.resource).filter(|_| candidates.len() > 1) {
+            if let Some(turns) = self
+                .turns
+                .get_mut(request.resource)
+                .filter(|_| candidates.len() > 1)
+            {
                 turns.take_turn(*first);
             }
             if let Some(paths) = self.paths.get_mut(request.resource) {
@@ -339,7 +375,10 @@ impl Balancer {
     ) -> Vec<Candidate> {
         let scores = ranking::score_candidates(self, candidates, now);
         let records = ranking::record_exclusions(self, request, candidates, &scores, &[], now);
-        let eligible = candidates.iter().zip(records).filter(|(_, record)| record.excluded.is_none());
+        let eligible = candidates
+            .iter()
+            .zip(records)
+            .filter(|(_, record)| record.excluded.is_none());
         eligible.map(|(candidate, _)| candidate.clone()).collect()
     }
 
@@ -353,42 +392,64 @@ impl Balancer {
         random: &mut SplitMix64,
         now: Instant,
     ) -> RoutingPlan {
-        let Some(paths) = self.paths.get_mut(request.resource) else { return usual };
+        let Some(paths) = self.paths.get_mut(request.resource) else {
+            return usual;
+        };
         if !request.tried.is_empty() || candidates.len() < 2 || usual.rule == SelectionRule::Panic {
             return usual;
         }
         paths.end_stalled_comparison(|suspect| usual.choices.contains(&suspect), now);
         let is_pinned = request.policy == Policy::Sticky || usual.choices.len() == 1;
-        let possible = if is_pinned { usual.choices.get(..1).unwrap_or_default() } else { &usual.choices };
-        let Some(suspect) = paths.find_suspect(possible, is_pinned) else { return usual };
+        let possible = if is_pinned {
+            usual.choices.get(..1).unwrap_or_default()
+        } else {
+            &usual.choices
+        };
+        let Some(suspect) = paths.find_suspect(possible, is_pinned) else {
+            return usual;
+        };
         // Another member that keeps failing would hide the difference.
         let failing: Vec<AgentId> = paths.failing_members().chain([suspect]).collect();
-        let mut control = ranking::rank_candidates(self, request, candidates, &failing, random, now);
+        let mut control =
+            ranking::rank_candidates(self, request, candidates, &failing, random, now);
         if !control.is_usable_as_control() {
             control = ranking::rank_candidates(self, request, candidates, &[suspect], random, now);
         }
-        let paths = self.paths.get_mut(request.resource).filter(|_| control.is_usable_as_control());
-        match paths.and_then(|paths| paths.assign(suspect, is_pinned, random.next_unit_f64(), now)) {
+        let paths = self
+            .paths
+            .get_mut(request.resource)
+            .filter(|_| control.is_usable_as_control());
+        match paths.and_then(|paths| paths.assign(suspect, is_pinned, random.next_unit_f64(), now))
+        {
             None => usual,
             Some(assignment) if assignment.is_probe => {
                 usual.choices.sort_by_key(|choice| *choice != suspect);
-                RoutingPlan { assignment: Some(assignment), ..usual }
+                RoutingPlan {
+                    assignment: Some(assignment),
+                    ..usual
+                }
             }
-            assignment => RoutingPlan { assignment, ..control },
+            assignment => RoutingPlan {
+                assignment,
+                ..control
+            },
         }
     }
 
     /// Returns what to expect of the resource's target, after [`Self::rank_candidates`].
     pub fn expectation(&self, resource: &Name) -> ResponseExpectation {
-        self.paths
-            .get(resource)
-            .map_or_else(|| PathBreakers::default().expectation(), PathBreakers::expectation)
+        self.paths.get(resource).map_or_else(
+            || PathBreakers::default().expectation(),
+            PathBreakers::expectation,
+        )
     }
 
     /// Records the outcome of opening a session on `agent`.
     pub fn record_open(&mut self, agent: AgentId, outcome: OpenOutcome, now: Instant) {
         let may_eject = self.can_eject(agent, 0, now);
-        let Some(stats) = self.members.get_mut(&agent) else { return };
+        let Some(stats) = self.members.get_mut(&agent) else {
+            return;
+        };
         match outcome {
             OpenOutcome::Ok(latency) => stats.record_success(latency, now),
             OpenOutcome::Failed => stats.record_failure(may_eject, now),
@@ -435,15 +496,27 @@ impl Balancer {
     /// Returns the members that are ejected or slow, with the evidence.
     pub fn findings(&self, now: Instant) -> BTreeMap<AgentId, MemberFindings> {
         let mut findings = BTreeMap::<AgentId, MemberFindings>::new();
-        for (id, _) in self.members.iter().filter(|(_, stats)| stats.breaker().is_ejecting(now)) {
+        for (id, _) in self
+            .members
+            .iter()
+            .filter(|(_, stats)| stats.breaker().is_ejecting(now))
+        {
             findings.entry(*id).or_default().fails_to_open = true;
         }
         for (resource, paths) in &self.paths {
             for (id, evidence) in paths.ejected_members(now) {
-                findings.entry(id).or_default().ejected.insert(resource.clone(), evidence);
+                findings
+                    .entry(id)
+                    .or_default()
+                    .ejected
+                    .insert(resource.clone(), evidence);
             }
             for (id, evidence) in paths.slow_members(now) {
-                findings.entry(id).or_default().slow.insert(resource.clone(), evidence);
+                findings
+                    .entry(id)
+                    .or_default()
+                    .slow
+                    .insert(resource.clone(), evidence);
             }
         }
         findings
@@ -452,38 +525,55 @@ impl Balancer {
     /// Returns the resource's paths, unless they are for another revision. What was seen of an old target does
     /// not hold for a new one.
     fn paths_at(&mut self, resource: &Name, revision: Revision) -> Option<&mut PathBreakers> {
-        self.paths.get_mut(resource).filter(|paths| paths.revision == revision)
+        self.paths
+            .get_mut(resource)
+            .filter(|paths| paths.revision == revision)
     }
 
     /// When the ejection of `agent` ends; `None` if it is not ejected.
     pub fn ejected_until(&self, agent: AgentId, now: Instant) -> Option<Instant> {
-        self.members.get(&agent).and_then(|stats| stats.breaker().open_until(now))
+        self.members
+            .get(&agent)
+            .and_then(|stats| stats.breaker().open_until(now))
     }
 
     /// Whether at least half of the members stay in service if `agent` is ejected. `joining` is the number of
     /// connecting members to add to the total.
     fn can_eject(&self, agent: AgentId, joining: usize, now: Instant) -> bool {
         let others = self.members.iter().filter(|(id, _)| **id != agent);
-        let ejected = others.filter(|(_, stats)| stats.is_ejected_or_suppressed(now)).count();
+        let ejected = others
+            .filter(|(_, stats)| stats.is_ejected_or_suppressed(now))
+            .count();
         (ejected + 1) * 2 <= self.members.len() + joining
     }
 
     /// Sends the resource's sessions to the least loaded member for a while. The usual policies would return many of
     /// the retired sessions to the members that they came from.
     pub fn start_rebalancing(&mut self, resource: Name, now: Instant) {
-        self.rebalancing_until.insert(resource, now + REBALANCING_DURATION);
+        self.rebalancing_until
+            .insert(resource, now + REBALANCING_DURATION);
     }
 
     fn is_rebalancing(&self, request: RoutingRequest<'_>, now: Instant) -> bool {
-        matches!(request.policy, Policy::P2c | Policy::RoundRobin | Policy::LeastSessions)
-            && self.rebalancing_until.get(request.resource).is_some_and(|until| now < *until)
+        matches!(
+            request.policy,
+            Policy::P2c | Policy::RoundRobin | Policy::LeastSessions
+        ) && self
+            .rebalancing_until
+            .get(request.resource)
+            .is_some_and(|until| now < *until)
     }
 }
 
 /// Returns how many of its `sessions` the member `agent` has beyond its share of `total`, which the `eligible`
 /// members divide by weight. Shares are rounded down, so this returns 0 while each of them has its share and at
 /// most two sessions more.
-pub fn count_excess_sessions(agent: AgentId, sessions: u32, total: u32, eligible: &[Candidate]) -> u32 {
+pub fn count_excess_sessions(
+    agent: AgentId,
+    sessions: u32,
+    total: u32,
+    eligible: &[Candidate],
+) -> u32 {
     let weight = |candidate: &Candidate| u64::from(candidate.weight.max(1));
     let weights: u64 = eligible.iter().map(weight).sum();
     let share = |candidate: &Candidate| (u64::from(total) * weight(candidate) / weights) as u32;

@@ -95,18 +95,27 @@ impl FromStr for BandwidthLimit {
 
     fn from_str(text: &str) -> Result<Self, BandwidthLimitError> {
         if !text.contains('=') {
-            return Ok(Self { kilobits: [parse_rate(text.trim())?; 2] });
+            return Ok(Self {
+                kilobits: [parse_rate(text.trim())?; 2],
+            });
         }
         let invalid = || BandwidthLimitError::Direction(text.to_owned());
         let mut rates = [None; 2];
         for setting in text.split(',') {
             let (key, rate) = setting.split_once('=').ok_or_else(invalid)?;
-            let direction = TrafficDirection::ALL.into_iter().find(|one| one.into_str() == key.trim());
-            if rates[direction.ok_or_else(invalid)? as usize].replace(parse_rate(rate.trim())?).is_some() {
+            let direction = TrafficDirection::ALL
+                .into_iter()
+                .find(|one| one.into_str() == key.trim());
+            if rates[direction.ok_or_else(invalid)? as usize]
+                .replace(parse_rate(rate.trim())?)
+                .is_some()
+            {
                 return Err(invalid());
             }
         }
-        Ok(Self { kilobits: rates.map(Option::unwrap_or_default) })
+        Ok(Self {
+            kilobits: rates.map(Option::unwrap_or_default),
+        })
     }
 }
 
@@ -118,7 +127,12 @@ impl fmt::Display for BandwidthLimit {
             [outbound, 0] => write!(f, "outbound={}", format_rate(outbound)),
             [0, inbound] => write!(f, "inbound={}", format_rate(inbound)),
             [outbound, inbound] => {
-                write!(f, "outbound={},inbound={}", format_rate(outbound), format_rate(inbound))
+                write!(
+                    f,
+                    "outbound={},inbound={}",
+                    format_rate(outbound),
+                    format_rate(inbound)
+                )
             }
         }
     }
@@ -145,8 +159,13 @@ fn parse_rate(text: &str) -> Result<u32, BandwidthLimitError> {
         return Ok(0);
     }
     let invalid = || BandwidthLimitError::Rate(text.to_owned());
-    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(invalid)?);
-    let prefix = ["bit", "bit/s", "bps", "b/s"].into_iter().find_map(|suffix| unit.strip_suffix(suffix));
+    let (number, unit) = text.split_at(
+        text.find(|c: char| c.is_ascii_alphabetic())
+            .ok_or_else(invalid)?,
+    );
+    let prefix = ["bit", "bit/s", "bps", "b/s"]
+        .into_iter()
+        .find_map(|suffix| unit.strip_suffix(suffix));
     let (_, scale) = UNITS
         .into_iter()
         .find(|(name, _)| prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(&name[..1])))
@@ -159,6 +178,9 @@ fn parse_rate(text: &str) -> Result<u32, BandwidthLimitError> {
 }
 
 fn format_rate(kilobits: u32) -> String {
-    let (unit, scale) = UNITS.into_iter().find(|(_, scale)| kilobits >= *scale).unwrap_or(UNITS[2]);
+    let (unit, scale) = UNITS
+        .into_iter()
+        .find(|(_, scale)| kilobits >= *scale)
+        .unwrap_or(UNITS[2]);
     format!("{}{unit}", f64::from(kilobits) / f64::from(scale))
 }

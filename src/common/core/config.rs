@@ -33,11 +33,12 @@ mod source_acl;
 pub mod spec;
 
 pub use agent_selector::{
-    AgentAttributes, AgentLabel, AgentLabelError, AgentRef, AgentSelector, MAX_LABELS, MAX_SELECTED_AGENTS,
-    QuickStartDeclaration,
+    AgentAttributes, AgentLabel, AgentLabelError, AgentRef, AgentSelector, MAX_LABELS,
+    MAX_SELECTED_AGENTS, QuickStartDeclaration,
 };
 pub use application_check::{
-    ApplicationCheck, ApplicationCheckError, CheckBytes, CheckPath, HttpCheck, SendExpectCheck, StatusRange,
+    ApplicationCheck, ApplicationCheckError, CheckBytes, CheckPath, HttpCheck, SendExpectCheck,
+    StatusRange,
 };
 pub use document::{GroupDocument, ListenAddress, ListenError};
 pub use flag_syntax::SettingsError;
@@ -124,7 +125,12 @@ keywords! {
 
 impl Policy {
     /// The policies that spread sessions over several agents.
-    pub const BALANCING: [Self; 4] = [Self::P2c, Self::RoundRobin, Self::LeastSessions, Self::Sticky];
+    pub const BALANCING: [Self; 4] = [
+        Self::P2c,
+        Self::RoundRobin,
+        Self::LeastSessions,
+        Self::Sticky,
+    ];
 }
 
 impl GroupConfig {
@@ -153,7 +159,11 @@ impl GroupConfig {
                 lines.extend(new.map(|new| format!("+ resource {name} {new}")));
             }
         }
-        for (name, new) in newer.resources.iter().filter(|(name, _)| !self.resources.contains_key(name)) {
+        for (name, new) in newer
+            .resources
+            .iter()
+            .filter(|(name, _)| !self.resources.contains_key(name))
+        {
             lines.push(format!("+ resource {name} {new}"));
         }
         let rules = |config: &Self| {
@@ -161,14 +171,25 @@ impl GroupConfig {
             let bandwidth = config.bandwidth.to_optional_string();
             let allow = rules.allow.iter().map(|pattern| format!("allow {pattern}"));
             let deny = rules.deny.iter().map(|pattern| format!("deny {pattern}"));
-            allow.chain(deny).chain(bandwidth.map(|limit| format!("bandwidth {limit}"))).collect::<Vec<_>>()
+            allow
+                .chain(deny)
+                .chain(bandwidth.map(|limit| format!("bandwidth {limit}")))
+                .collect::<Vec<_>>()
         };
         let old = rules(self);
         let new = rules(newer);
         let old_set = BTreeSet::from_iter(&old);
         let new_set = BTreeSet::from_iter(&new);
-        lines.extend(old.iter().filter(|line| !new_set.contains(line)).map(|line| format!("- {line}")));
-        lines.extend(new.iter().filter(|line| !old_set.contains(line)).map(|line| format!("+ {line}")));
+        lines.extend(
+            old.iter()
+                .filter(|line| !new_set.contains(line))
+                .map(|line| format!("- {line}")),
+        );
+        lines.extend(
+            new.iter()
+                .filter(|line| !old_set.contains(line))
+                .map(|line| format!("+ {line}")),
+        );
         lines
     }
 }
@@ -211,8 +232,10 @@ impl Resource {
     /// Describes each place that a session can lead to, such as `db.corp:5432` or `folder invoices`. For a login, that
     /// includes the account, as in `app@db.corp:5432`.
     pub fn target_names(&self) -> Vec<String> {
-        let account =
-            self.login_target().map(|server| format!("{}@", server.login.user.as_str())).unwrap_or_default();
+        let account = self
+            .login_target()
+            .map(|server| format!("{}@", server.login.user.as_str()))
+            .unwrap_or_default();
         let fallbacks = self.fallback_targets.iter().map(ToString::to_string);
         std::iter::once(self.kind.to_string())
             .chain(fallbacks)
@@ -223,19 +246,34 @@ impl Resource {
     /// The same resource with `target` as its only target.
     #[must_use]
     pub fn with_only_target(&self, target: &Target) -> Self {
-        let kind = self.kind.with_target(target.clone()).unwrap_or_else(|| self.kind.clone());
-        Self { kind, fallback_targets: Vec::new(), ..self.clone() }
+        let kind = self
+            .kind
+            .with_target(target.clone())
+            .unwrap_or_else(|| self.kind.clone());
+        Self {
+            kind,
+            fallback_targets: Vec::new(),
+            ..self.clone()
+        }
     }
 
     /// The policy by which sessions are routed. A resource with a session limit uses one agent at a time,
     /// because only that agent can count the sessions of all gateways.
     pub const fn effective_policy(&self) -> Policy {
-        if self.max_sessions.is_some() { Policy::ActiveStandby } else { self.policy }
+        if self.max_sessions.is_some() {
+            Policy::ActiveStandby
+        } else {
+            self.policy
+        }
     }
 
     /// The target and the site's account, if the resource uses a login protocol.
     pub fn login_target(&self) -> Option<&LoginTarget> {
-        if let ResourceKind::Login(target) = &self.kind { Some(target) } else { None }
+        if let ResourceKind::Login(target) = &self.kind {
+            Some(target)
+        } else {
+            None
+        }
     }
 
     /// The protocol between callers and the gateway, or `None` if bytes are forwarded without inspection.
@@ -294,7 +332,9 @@ impl fmt::Display for Resource {
             let text = strings.next().and_then(Result::ok).ok_or(fmt::Error)?;
             let quoted;
             (quoted, rest) = string.split_at(strings.byte_offset());
-            let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte));
+            let is_plain = text
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte));
             f.write_str(if is_plain { &text } else { quoted })?;
         }
         f.write_str(&rest.replace(':', ": "))
@@ -318,10 +358,16 @@ fn read(
 ) -> Result<GroupConfig, ConfigError> {
     let problems = ProblemCollector::default();
     // Only the documents that operators edit have listen addresses.
-    let source = if listen.is_some() { DocumentSource::Operator } else { DocumentSource::Stored };
+    let source = if listen.is_some() {
+        DocumentSource::Operator
+    } else {
+        DocumentSource::Stored
+    };
     let root = SectionReader::root(parse_yaml(origin, text)?, &problems);
     let config = read_section(root, source, listen, &mut |_, _| {});
-    problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
+    problems
+        .into_result(origin, config)
+        .map_err(|error| error.with_line_numbers(text))
 }
 
 fn read_section(
@@ -332,12 +378,21 @@ fn read_section(
 ) -> GroupConfig {
     let entries = root.section("resources").entries();
     if entries.len() > MAX_RESOURCES {
-        let message = format!("too many resources: {} (the limit is {MAX_RESOURCES})", entries.len());
+        let message = format!(
+            "too many resources: {} (the limit is {MAX_RESOURCES})",
+            entries.len()
+        );
         root.report("resources", message);
     }
     let mut resources = BTreeMap::new();
     for (name, value) in entries.into_iter().take(MAX_RESOURCES) {
-        resources.extend(read_resource(&name, value, listen.as_deref_mut(), read_extra_keys, &root));
+        resources.extend(read_resource(
+            &name,
+            value,
+            listen.as_deref_mut(),
+            read_extra_keys,
+            &root,
+        ));
     }
     let mut destinations = root.section("destinations");
     if source == DocumentSource::Operator {
@@ -350,7 +405,11 @@ fn read_section(
     destinations.finish();
     let bandwidth = root.parse("bandwidth").unwrap_or_default();
     root.finish();
-    GroupConfig { resources, destinations: rules, bandwidth }
+    GroupConfig {
+        resources,
+        destinations: rules,
+        bandwidth,
+    }
 }
 
 fn read_resource(
@@ -364,12 +423,21 @@ fn read_resource(
     let problems = group.problems();
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     read_extra_keys(name, &mut fields);
-    let name = name.parse::<Name>().map_err(|error| problems.report(path, error)).ok();
+    let name = name
+        .parse::<Name>()
+        .map_err(|error| problems.report(path, error))
+        .ok();
     let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {
-        errors.iter().for_each(|error| fields.report(&error.field, &error.message));
+        errors
+            .iter()
+            .for_each(|error| fields.report(&error.field, &error.message));
     });
     if let (Some(name), Some(listen)) = (&name, listen) {
-        listen.extend(fields.parse::<ListenAddress>("listen").map(|address| (name.clone(), address)));
+        listen.extend(
+            fields
+                .parse::<ListenAddress>("listen")
+                .map(|address| (name.clone(), address)),
+        );
     }
     fields.finish();
     Some((name?, resource.ok()?))
@@ -400,15 +468,32 @@ mod tests {
                     bandwidth: outbound=20Mbit,inbound=0.1Gbit\n";
         let config = GroupConfig::parse("t", text).unwrap();
         assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
-        assert_eq!(config.resources.values().next().unwrap().bandwidth.to_string(), "5Mbit");
-        let settings = GroupConfig { resources: Default::default(), ..config };
-        assert_eq!(GroupConfig::default().diff(&settings), ["+ bandwidth outbound=20Mbit,inbound=100Mbit"]);
+        assert_eq!(
+            config
+                .resources
+                .values()
+                .next()
+                .unwrap()
+                .bandwidth
+                .to_string(),
+            "5Mbit"
+        );
+        let settings = GroupConfig {
+            resources: Default::default(),
+            ..config
+        };
+        assert_eq!(
+            GroupConfig::default().diff(&settings),
+            ["+ bandwidth outbound=20Mbit,inbound=100Mbit"]
+        );
     }
 
     #[test]
     fn all_errors_are_reported_with_their_paths() {
         let text = "resources:\n  DB: {target: 'x:1'}\n  web: {policy: best}\n  ok: {target: 'a:1', tarket: 2}\nextra: 1\n";
-        let error = GroupConfig::parse("site.yaml", text).unwrap_err().to_string();
+        let error = GroupConfig::parse("site.yaml", text)
+            .unwrap_err()
+            .to_string();
         for part in [
             "resources.DB: invalid name `DB`",
             "resources.web.target: required",
@@ -429,7 +514,10 @@ mod tests {
         new.destinations.deny.clear();
         assert_eq!(
             old.diff(&new),
-            ["- resource db {type: tcp, target: db.corp:5432, policy: p2c}", "- deny 10.9.0.0/16"]
+            [
+                "- resource db {type: tcp, target: db.corp:5432, policy: p2c}",
+                "- deny 10.9.0.0/16"
+            ]
         );
         assert!(old.diff(&old).is_empty());
         let folder = r#"resources: {f: {folder: invoices, description: "a, \"b\"\nc"}}"#;

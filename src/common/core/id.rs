@@ -142,7 +142,9 @@ impl FromStr for Tenant {
     type Err = IdError;
 
     fn from_str(text: &str) -> Result<Self, IdError> {
-        text.parse().map(Self::Customer).or_else(|_| text.parse().map(Self::Group))
+        text.parse()
+            .map(Self::Customer)
+            .or_else(|_| text.parse().map(Self::Group))
     }
 }
 
@@ -195,9 +197,19 @@ impl Name {
             .trim()
             .to_lowercase()
             .chars()
-            .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') { c } else { '-' })
+            .map(|c| {
+                if c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') {
+                    c
+                } else {
+                    '-'
+                }
+            })
             .collect();
-        let slug: String = dashed.trim_matches(['-', '_', '.']).chars().take(Self::MAX_LEN).collect();
+        let slug: String = dashed
+            .trim_matches(['-', '_', '.'])
+            .chars()
+            .take(Self::MAX_LEN)
+            .collect();
         slug.parse().map_err(|_| NameError(text.to_owned()))
     }
 }
@@ -208,7 +220,10 @@ impl FromStr for Name {
     fn from_str(text: &str) -> Result<Self, NameError> {
         let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
         let is_allowed = |c: char| is_alphanumeric(c) || matches!(c, '-' | '_' | '.');
-        if text.len() <= Self::MAX_LEN && text.starts_with(is_alphanumeric) && text.chars().all(is_allowed) {
+        if text.len() <= Self::MAX_LEN
+            && text.starts_with(is_alphanumeric)
+            && text.chars().all(is_allowed)
+        {
             Ok(Self(text.into()))
         } else {
             Err(NameError(text.to_owned()))
@@ -258,12 +273,18 @@ mod tests {
     fn id_with_another_prefix_is_rejected() {
         let agent = AgentId::from_random(7).to_string();
         let error = agent.parse::<GroupId>().unwrap_err().to_string();
-        assert_eq!(error, "`agt-0000000007` is not a group ID: expected `grp-` followed by 10 characters");
+        assert_eq!(
+            error,
+            "`agt-0000000007` is not a group ID: expected `grp-` followed by 10 characters"
+        );
     }
 
     #[test]
     fn slugify_produces_a_valid_name() {
-        assert_eq!(Name::slugify("Acme MS SQL").unwrap().as_str(), "acme-ms-sql");
+        assert_eq!(
+            Name::slugify("Acme MS SQL").unwrap().as_str(),
+            "acme-ms-sql"
+        );
         assert!(Name::slugify("--").is_err());
         assert!("Upper".parse::<Name>().is_err());
     }

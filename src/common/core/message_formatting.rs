@@ -100,7 +100,10 @@ mod tests {
     #[test]
     fn addresses_with_credentials_are_redacted() {
         assert_eq!(redact_address("db.corp:5432"), "db.corp:5432");
-        assert_eq!(redact_address("postgres://app:hunter2@db/shop"), "postgres://…");
+        assert_eq!(
+            redact_address("postgres://app:hunter2@db/shop"),
+            "postgres://…"
+        );
         assert_eq!(redact_address("Server=db;Password=hunter2"), "…");
         assert_eq!(redact_address("app:hunter2@tcp://db"), "…");
     }

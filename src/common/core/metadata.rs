@@ -78,8 +78,17 @@ impl Metadata {
         }
         new.labels.retain(|_, value| !value.is_empty());
         check_label_count(new.labels.len())?;
-        if new.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_LABELS_BYTES {
-            return Err(invalid("labels", format!("must be at most {MAX_LABELS_BYTES} bytes in total")));
+        if new
+            .labels
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>()
+            > MAX_LABELS_BYTES
+        {
+            return Err(invalid(
+                "labels",
+                format!("must be at most {MAX_LABELS_BYTES} bytes in total"),
+            ));
         }
         Ok(new)
     }
@@ -98,15 +107,33 @@ impl Metadata {
     pub fn diff(&self, new: &Self) -> Vec<String> {
         let old = self.describe();
         let new = new.describe();
-        let removed = old.iter().filter(|line| !new.contains(line)).map(|line| format!("- {line}"));
-        removed.chain(new.iter().filter(|line| !old.contains(line)).map(|line| format!("+ {line}"))).collect()
+        let removed = old
+            .iter()
+            .filter(|line| !new.contains(line))
+            .map(|line| format!("- {line}"));
+        removed
+            .chain(
+                new.iter()
+                    .filter(|line| !old.contains(line))
+                    .map(|line| format!("+ {line}")),
+            )
+            .collect()
     }
 
     fn describe(&self) -> Vec<String> {
-        let texts = [("display_name", &self.display_name), ("external_id", &self.external_id)];
+        let texts = [
+            ("display_name", &self.display_name),
+            ("external_id", &self.external_id),
+        ];
         let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-        let labels = self.labels.iter().map(|(key, value)| format!("label {key}={value}"));
-        texts.map(|(field, text)| format!("{field} {text}")).chain(labels).collect()
+        let labels = self
+            .labels
+            .iter()
+            .map(|(key, value)| format!("label {key}={value}"));
+        texts
+            .map(|(field, text)| format!("{field} {text}"))
+            .chain(labels)
+            .collect()
     }
 }
 
@@ -120,7 +147,10 @@ impl MetadataUpdate {
         Self {
             display_name: display_name.map(str::to_owned),
             external_id: external_id.map(str::to_owned),
-            labels: labels.into_iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+            labels: labels
+                .into_iter()
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
         }
     }
 
@@ -140,26 +170,39 @@ impl MetadataFilter {
     /// # Errors
     ///
     /// Fails if there are too many labels, or one has an invalid key.
-    pub fn parse(search: &str, external_id: &str, labels: &[String]) -> Result<Self, MetadataError> {
+    pub fn parse(
+        search: &str,
+        external_id: &str,
+        labels: &[String],
+    ) -> Result<Self, MetadataError> {
         check_label_count(labels.len())?;
         let labels = labels.iter().enumerate().map(|(index, text)| {
-            let (key, value) =
-                text.split_once('=').map_or((&**text, None), |(key, value)| (key, Some(value)));
+            let (key, value) = text
+                .split_once('=')
+                .map_or((&**text, None), |(key, value)| (key, Some(value)));
             check_label_key(&format!("labels[{index}]"), key)?;
             Ok((key.to_owned(), value.map(str::to_owned)))
         });
         let labels = labels.collect::<Result<_, MetadataError>>()?;
-        Ok(Self { search: search.to_lowercase(), external_id: external_id.to_owned(), labels })
+        Ok(Self {
+            search: search.to_lowercase(),
+            external_id: external_id.to_owned(),
+            labels,
+        })
     }
 
     /// Returns whether the filter selects the object with this `name`, which is in lowercase.
     pub fn matches(&self, name: &str, metadata: &Metadata) -> bool {
         let has_label = |(key, wanted): &(String, Option<String>)| {
-            metadata.labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
+            metadata
+                .labels
+                .get(key)
+                .is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
         };
         (self.external_id.is_empty() || self.external_id == metadata.external_id)
             && self.labels.iter().all(has_label)
-            && (name.contains(&self.search) || metadata.display_name.to_lowercase().contains(&self.search))
+            && (name.contains(&self.search)
+                || metadata.display_name.to_lowercase().contains(&self.search))
     }
 }
 
@@ -168,10 +211,16 @@ fn check_text(field: &str, text: &str, max_chars: usize) -> Result<(), MetadataE
     let is_control =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if text.chars().nth(max_chars).is_some() {
-        return Err(invalid(field, format!("must be at most {max_chars} characters long")));
+        return Err(invalid(
+            field,
+            format!("must be at most {max_chars} characters long"),
+        ));
     }
     if text.contains(is_control) {
-        return Err(invalid(field, "must not contain control characters".to_owned()));
+        return Err(invalid(
+            field,
+            "must not contain control characters".to_owned(),
+        ));
     }
     Ok(())
 }
@@ -179,7 +228,9 @@ fn check_text(field: &str, text: &str, max_chars: usize) -> Result<(), MetadataE
 fn check_label_key(field: &str, key: &str) -> Result<(), MetadataError> {
     if key.len() <= MAX_LABEL_KEY_BYTES
         && key.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._/-".contains(&byte))
+        && key
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._/-".contains(&byte))
     {
         return Ok(());
     }
@@ -192,13 +243,19 @@ fn check_label_key(field: &str, key: &str) -> Result<(), MetadataError> {
 
 fn check_label_count(count: usize) -> Result<(), MetadataError> {
     if count > MAX_LABELS {
-        return Err(invalid("labels", format!("must have at most {MAX_LABELS} entries")));
+        return Err(invalid(
+            "labels",
+            format!("must have at most {MAX_LABELS} entries"),
+        ));
     }
     Ok(())
 }
 
 fn invalid(field: &str, message: String) -> MetadataError {
-    MetadataError { field: field.to_owned(), message }
+    MetadataError {
+        field: field.to_owned(),
+        message,
+    }
 }
 
 #[cfg(test)]
@@ -206,62 +263,121 @@ mod tests {
     use super::*;
 
     fn with_labels(labels: &[(&str, &str)]) -> MetadataUpdate {
-        let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
-        MetadataUpdate { labels, ..MetadataUpdate::default() }
+        let labels = labels
+            .iter()
+            .map(|&(key, value)| (key.to_owned(), value.to_owned()))
+            .collect();
+        MetadataUpdate {
+            labels,
+            ..MetadataUpdate::default()
+        }
     }
 
     fn acme() -> Metadata {
         let display_name = Some("Äcme Corp".into());
         let external_id = Some("Org:1".into());
         let labels = with_labels(&[("plan", "gold"), ("a.io/query", "x=1")]).labels;
-        MetadataUpdate { display_name, external_id, labels }.to_metadata().unwrap()
+        MetadataUpdate {
+            display_name,
+            external_id,
+            labels,
+        }
+        .to_metadata()
+        .unwrap()
     }
 
     #[test]
     fn update_keeps_omitted_values_and_removes_empty_ones() {
-        let update =
-            MetadataUpdate { external_id: Some(String::new()), ..with_labels(&[("plan", ""), ("eu", "1")]) };
+        let update = MetadataUpdate {
+            external_id: Some(String::new()),
+            ..with_labels(&[("plan", ""), ("eu", "1")])
+        };
         let new = acme().updated(&update).unwrap();
-        assert_eq!(acme().diff(&new), ["- external_id Org:1", "- label plan=gold", "+ label eu=1"]);
+        assert_eq!(
+            acme().diff(&new),
+            ["- external_id Org:1", "- label plan=gold", "+ label eu=1"]
+        );
         assert_eq!(new.updated(&new.update_to(&acme())), Ok(acme()));
     }
 
     #[test]
     fn invalid_value_names_its_field() {
         let field = |update: MetadataUpdate| update.to_metadata().err().map(|error| error.field);
-        let named = |text: &str| MetadataUpdate { display_name: Some(text.into()), ..Default::default() };
+        let named = |text: &str| MetadataUpdate {
+            display_name: Some(text.into()),
+            ..Default::default()
+        };
         assert_eq!(field(named(&"é".repeat(128))), None);
-        for text in [&*"e".repeat(129), "a\nb", "a\0", "\u{1b}[2J", "\u{9b}", "a\u{202e}b", "a\u{2028}"] {
-            assert_eq!(field(named(text)).as_deref(), Some("display_name"), "{text:?}");
+        for text in [
+            &*"e".repeat(129),
+            "a\nb",
+            "a\0",
+            "\u{1b}[2J",
+            "\u{9b}",
+            "a\u{202e}b",
+            "a\u{2028}",
+        ] {
+            assert_eq!(
+                field(named(text)).as_deref(),
+                Some("display_name"),
+                "{text:?}"
+            );
         }
         for key in ["", "-a", "a b", "a=b", "é", &"k".repeat(64)] {
-            assert_eq!(field(with_labels(&[(key, "v")])).as_deref(), Some("labels"), "{key}");
+            assert_eq!(
+                field(with_labels(&[(key, "v")])).as_deref(),
+                Some("labels"),
+                "{key}"
+            );
         }
-        assert_eq!(field(with_labels(&[("plan", "a\tb")])).as_deref(), Some("labels.plan"));
+        assert_eq!(
+            field(with_labels(&[("plan", "a\tb")])).as_deref(),
+            Some("labels.plan")
+        );
     }
 
     #[test]
     fn label_limits_apply_to_the_result_of_an_update() {
         let numbered = |count: usize, value: &str| MetadataUpdate {
-            labels: (0..count).map(|key| (key.to_string(), value.to_owned())).collect(),
+            labels: (0..count)
+                .map(|key| (key.to_string(), value.to_owned()))
+                .collect(),
             ..MetadataUpdate::default()
         };
         let full = numbered(MAX_LABELS, "v").to_metadata().unwrap();
         assert!(full.updated(&with_labels(&[("new", "v")])).is_err());
-        assert!(full.updated(&with_labels(&[("new", "v"), ("0", "")])).is_ok());
-        assert!(numbered(9, &"v".repeat(255)).to_metadata().unwrap_err().message.contains("in total"));
+        assert!(
+            full.updated(&with_labels(&[("new", "v"), ("0", "")]))
+                .is_ok()
+        );
+        assert!(
+            numbered(9, &"v".repeat(255))
+                .to_metadata()
+                .unwrap_err()
+                .message
+                .contains("in total")
+        );
     }
 
     #[test]
     fn filter_requires_every_part() {
         let matches = |search, external_id, labels: &[&str]| {
             let labels: Vec<_> = labels.iter().map(|&label| label.to_owned()).collect();
-            MetadataFilter::parse(search, external_id, &labels).unwrap().matches("c-17", &acme())
+            MetadataFilter::parse(search, external_id, &labels)
+                .unwrap()
+                .matches("c-17", &acme())
         };
         assert!(matches("", "", &[]) && matches("c-1", "Org:1", &["plan", "a.io/query=x=1"]));
         assert!(matches("äCME", "", &["plan=gold"]));
-        assert!(!matches("zulu", "", &[]) && !matches("", "org:1", &[]) && !matches("", "Org", &[]));
+        assert!(
+            !matches("zulu", "", &[]) && !matches("", "org:1", &[]) && !matches("", "Org", &[])
+        );
         assert!(!matches("", "", &["plan", "region"]) && !matches("", "", &["plan=go"]));
-        assert_eq!(MetadataFilter::parse("", "", &["=a".into()]).unwrap_err().field, "labels[0]");
+        assert_eq!(
+            MetadataFilter::parse("", "", &["=a".into()])
+                .unwrap_err()
+                .field,
+            "labels[0]"
+        );
     }
 }

@@ -104,7 +104,9 @@ pub enum PolicyError {
     ServerPin,
     #[error("invalid HTTP method: expected a name in upper case, such as GET")]
     Method,
-    #[error("invalid path: expected a prefix such as /api/orders, without a query, wildcard or `..`")]
+    #[error(
+        "invalid path: expected a prefix such as /api/orders, without a query, wildcard or `..`"
+    )]
     Path,
 }
 
@@ -135,7 +137,11 @@ impl SecretPolicy {
     pub fn to_json(&self) -> Result<String, PolicyError> {
         self.validate()?;
         let json = serde_json::to_string(self).map_err(|_| PolicyError::Malformed)?;
-        if json.len() > MAX_POLICY_JSON_LEN { Err(PolicyError::TooLarge) } else { Ok(json) }
+        if json.len() > MAX_POLICY_JSON_LEN {
+            Err(PolicyError::TooLarge)
+        } else {
+            Ok(json)
+        }
     }
 
     /// Checks that the policy is complete, consistent and within its bounds.
@@ -144,20 +150,41 @@ impl SecretPolicy {
     ///
     /// Returns the first rule that the policy breaks.
     pub fn validate(&self) -> Result<(), PolicyError> {
-        let lengths = [self.servers.len(), self.uses.len(), self.virtual_hosts.len(), self.server_pins.len()];
+        let lengths = [
+            self.servers.len(),
+            self.uses.len(),
+            self.virtual_hosts.len(),
+            self.server_pins.len(),
+        ];
         let is_oauth = self.uses.contains(&SecretUse::OAuthClient);
         // A sealed policy is readable by the gateway, so a key in the CA file must never get into one.
         let is_bad_ca = |pem: &str| {
-            pem.len() > MAX_SERVER_CA_LEN || ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates
+            pem.len() > MAX_SERVER_CA_LEN
+                || ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates
         };
         let rules = [
             (self.servers.is_empty(), PolicyError::NoServers),
-            (!self.servers.iter().all(DestinationPattern::restricts_port), PolicyError::ServerWithoutPort),
+            (
+                !self.servers.iter().all(DestinationPattern::restricts_port),
+                PolicyError::ServerWithoutPort,
+            ),
             (self.uses.is_empty(), PolicyError::NoUses),
-            (lengths.iter().any(|length| *length > MAX_POLICY_LIST_LEN), PolicyError::TooManyEntries),
-            (is_oauth && self.token_url.is_none(), PolicyError::MissingTokenUrl),
-            (!is_oauth && self.token_url.is_some(), PolicyError::UnusedTokenUrl),
-            (self.server_ca.as_deref().is_some_and(is_bad_ca), PolicyError::ServerCa),
+            (
+                lengths.iter().any(|length| *length > MAX_POLICY_LIST_LEN),
+                PolicyError::TooManyEntries,
+            ),
+            (
+                is_oauth && self.token_url.is_none(),
+                PolicyError::MissingTokenUrl,
+            ),
+            (
+                !is_oauth && self.token_url.is_some(),
+                PolicyError::UnusedTokenUrl,
+            ),
+            (
+                self.server_ca.as_deref().is_some_and(is_bad_ca),
+                PolicyError::ServerCa,
+            ),
         ];
         rules
             .into_iter()
@@ -176,7 +203,9 @@ impl SecretPolicy {
     pub fn allows_server(&self, target: &Target) -> bool {
         let is_listed = |server: &DestinationPattern| {
             server.matches(target.host(), None, target.port())
-                && server.has_final_dot().is_none_or(|has_dot| has_dot == target.host().ends_with('.'))
+                && server
+                    .has_final_dot()
+                    .is_none_or(|has_dot| has_dot == target.host().ends_with('.'))
         };
         !target.embeds_ipv4() && self.servers.iter().any(is_listed)
     }
@@ -184,7 +213,8 @@ impl SecretPolicy {
     /// Returns whether a session to `target` that began under the policy `old` may continue under this one. The
     /// requirements for TLS are not compared, since they protect the value, which has been sent already.
     pub fn still_allows(&self, old: &Self, target: &Target) -> bool {
-        let has_uses = self.uses.is_empty() || old.uses.iter().all(|usage| self.uses.contains(usage));
+        let has_uses =
+            self.uses.is_empty() || old.uses.iter().all(|usage| self.uses.contains(usage));
         has_uses
             && self.limits.includes(&old.limits)
             && (self.allows_server(target) || !old.allows_server(target))
@@ -196,7 +226,11 @@ impl SecretPolicy {
 impl fmt::Display for SecretPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn join<T: ToString>(items: &[T]) -> String {
-            items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+            items
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(",")
         }
         write!(f, "for={} use={}", join(&self.servers), join(&self.uses))?;
         if !self.virtual_hosts.is_empty() {
@@ -209,7 +243,11 @@ impl fmt::Display for SecretPolicy {
             write!(f, " min_tls={min_tls}")?;
         }
         if let Some(pem) = &self.server_ca {
-            write!(f, " server_ca=({} in PEM)", pem.matches("-----BEGIN ").count())?;
+            write!(
+                f,
+                " server_ca=({} in PEM)",
+                pem.matches("-----BEGIN ").count()
+            )?;
         }
         if !self.server_pins.is_empty() {
             write!(f, " server_pin={}", join(&self.server_pins))?;
@@ -217,7 +255,12 @@ impl fmt::Display for SecretPolicy {
         if self.allow_weak_auth {
             f.write_str(" allow_weak_auth")?;
         }
-        let AccountLimits { users, methods, paths, read_only } = &self.limits;
+        let AccountLimits {
+            users,
+            methods,
+            paths,
+            read_only,
+        } = &self.limits;
         for (key, list) in [("users", users), ("methods", methods), ("paths", paths)] {
             if !list.is_empty() {
                 write!(f, " {key}={}", join(list))?;
@@ -244,8 +287,17 @@ mod tests {
             r#"{{"for":["*.corp:443"],"use":["header:x-key","oauth-client"],"virtual_hosts":["erp.corp"],"token_url":"https://login.corp/token","min_tls":"verify","server_ca":"-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n","server_pin":["sha256:{}"],"allow_weak_auth":true}}"#,
             "ab".repeat(32)
         );
-        for json in [r#"{"for":["db.corp:5432"],"use":["database"]}"#, full.as_str()] {
-            assert_eq!(SecretPolicy::from_json(json.as_bytes()).unwrap().to_json().unwrap(), json);
+        for json in [
+            r#"{"for":["db.corp:5432"],"use":["database"]}"#,
+            full.as_str(),
+        ] {
+            assert_eq!(
+                SecretPolicy::from_json(json.as_bytes())
+                    .unwrap()
+                    .to_json()
+                    .unwrap(),
+                json
+            );
         }
     }
 
@@ -256,27 +308,63 @@ mod tests {
         for (fields, error) in [
             (String::new(), PolicyError::Malformed),
             (format!(r#"{base},"other":1"#), PolicyError::Malformed),
-            (format!(r#"{base},"for":["evil:1"]"#), PolicyError::Malformed),
-            (format!(r#"{base},"min_tls":"maybe""#), PolicyError::Malformed),
-            (r#""for":[],"use":["database"]"#.to_owned(), PolicyError::NoServers),
-            (r#""for":["db"],"use":["database"]"#.to_owned(), PolicyError::ServerWithoutPort),
+            (
+                format!(r#"{base},"for":["evil:1"]"#),
+                PolicyError::Malformed,
+            ),
+            (
+                format!(r#"{base},"min_tls":"maybe""#),
+                PolicyError::Malformed,
+            ),
+            (
+                r#""for":[],"use":["database"]"#.to_owned(),
+                PolicyError::NoServers,
+            ),
+            (
+                r#""for":["db"],"use":["database"]"#.to_owned(),
+                PolicyError::ServerWithoutPort,
+            ),
             (r#""for":["db:1"],"use":[]"#.to_owned(), PolicyError::NoUses),
-            (format!(r#""for":[{many}],"use":["database"]"#), PolicyError::TooManyEntries),
-            (r#""for":["db:1"],"use":["oauth-client"]"#.to_owned(), PolicyError::MissingTokenUrl),
-            (format!(r#"{base},"token_url":"https://a/b""#), PolicyError::UnusedTokenUrl),
-            (format!(r#"{base},"server_ca":"-----BEGIN PRIVATE KEY-----""#), PolicyError::ServerCa),
-            (format!("{base}{}", " ".repeat(MAX_POLICY_JSON_LEN)), PolicyError::TooLarge),
+            (
+                format!(r#""for":[{many}],"use":["database"]"#),
+                PolicyError::TooManyEntries,
+            ),
+            (
+                r#""for":["db:1"],"use":["oauth-client"]"#.to_owned(),
+                PolicyError::MissingTokenUrl,
+            ),
+            (
+                format!(r#"{base},"token_url":"https://a/b""#),
+                PolicyError::UnusedTokenUrl,
+            ),
+            (
+                format!(r#"{base},"server_ca":"-----BEGIN PRIVATE KEY-----""#),
+                PolicyError::ServerCa,
+            ),
+            (
+                format!("{base}{}", " ".repeat(MAX_POLICY_JSON_LEN)),
+                PolicyError::TooLarge,
+            ),
         ] {
             assert_eq!(parse(&fields), Err(error), "{fields}");
         }
-        assert_eq!(SecretPolicy::from_json(br#"[["db:1"],["database"]]"#), Err(PolicyError::Malformed));
-        assert_eq!(SecretPolicy::default().to_json(), Err(PolicyError::NoServers));
+        assert_eq!(
+            SecretPolicy::from_json(br#"[["db:1"],["database"]]"#),
+            Err(PolicyError::Malformed)
+        );
+        assert_eq!(
+            SecretPolicy::default().to_json(),
+            Err(PolicyError::NoServers)
+        );
     }
 
     #[test]
     fn server_must_have_the_same_final_dot() {
         for listed in ["db.corp:1", "db.corp.:1"] {
-            let policy = SecretPolicy { servers: vec![listed.parse().unwrap()], ..SecretPolicy::default() };
+            let policy = SecretPolicy {
+                servers: vec![listed.parse().unwrap()],
+                ..SecretPolicy::default()
+            };
             for target in ["db.corp:1", "db.corp.:1"] {
                 assert_eq!(
                     policy.allows_server(&target.parse().unwrap()),

@@ -19,11 +19,12 @@ pub use condition::{
     Condition, ConditionKind, ConditionScope, ConditionSet, MAX_CONDITION_DETAIL_LEN, Severity,
 };
 pub use group::{
-    GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, MAX_EXPECTED_AGENTS, assess_group,
-    group_conditions,
+    GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, MAX_EXPECTED_AGENTS,
+    assess_group, group_conditions,
 };
 pub use member::{
-    CertificateState, MemberAssessment, MemberObservations, MemberStatus, PeerReachability, assess_member,
+    CertificateState, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
+    assess_member,
 };
 
 fn pluralize(count: u32, one: &str, many: &str) -> String {

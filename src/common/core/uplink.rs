@@ -47,7 +47,11 @@ pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 pub enum UplinkCommand {
     /// Dial the gateway with index `gateway` for the tunnel with index `slot`. `epoch` identifies the new
     /// connection: send it in the hello, and pass it with every event about that connection.
-    Dial { slot: usize, gateway: usize, epoch: u64 },
+    Dial {
+        slot: usize,
+        gateway: usize,
+        epoch: u64,
+    },
     /// Close this connection: the gateway accepted it and never used it.
     Recycle { slot: usize, epoch: u64 },
     /// Close this connection, because its replacement works. Its sessions migrate to another tunnel to the
@@ -137,7 +141,13 @@ struct GatewayHistory<U> {
 
 impl<U> GatewayHistory<U> {
     const fn new(address: GatewayAddress<U>) -> Self {
-        Self { address, failures: 0, is_failing: false, last_dial: 0, avoid_until: None }
+        Self {
+            address,
+            failures: 0,
+            is_failing: false,
+            last_dial: 0,
+            avoid_until: None,
+        }
     }
 
     const fn on_verified(&mut self) {
@@ -154,7 +164,9 @@ impl Uplink {
     pub fn new(slots: usize, gateways: usize, now: Instant) -> Self {
         Self::with_addresses(
             slots..=slots,
-            (0..gateways.max(1)).map(GatewayAddress::configured).collect(),
+            (0..gateways.max(1))
+                .map(GatewayAddress::configured)
+                .collect(),
             now,
         )
     }
@@ -168,7 +180,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
         addresses: Vec<GatewayAddress<U>>,
         now: Instant,
     ) -> Self {
-        let preferred = addresses.iter().position(|address| address.is_proven && address.is_current());
+        let preferred = addresses
+            .iter()
+            .position(|address| address.is_proven && address.is_current());
         let mut uplink = Self {
             slots: Vec::new(),
             max_slots: *slots.end(),
@@ -193,8 +207,15 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// their own, agents that have the same list do not all leave out the same gateways.
     #[must_use]
     pub fn spread_by(self, seed: u64) -> Self {
-        let choices = if self.slots.len() < self.gateways.len() { self.gateways.len() } else { 1 };
-        Self { first_gateway: (seed % choices as u64) as usize, ..self }
+        let choices = if self.slots.len() < self.gateways.len() {
+            self.gateways.len()
+        } else {
+            1
+        };
+        Self {
+            first_gateway: (seed % choices as u64) as usize,
+            ..self
+        }
     }
 
     /// Records that a connection has completed TLS, the upgrade and the hello exchange.
@@ -218,8 +239,12 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let Some(left) = self.slots.get(slot).and_then(TunnelSlot::spare_replica) else {
             return BTreeSet::new();
         };
-        let mut replicas: BTreeSet<_> =
-            self.slots.iter().filter_map(TunnelSlot::replica).chain([left]).collect();
+        let mut replicas: BTreeSet<_> = self
+            .slots
+            .iter()
+            .filter_map(TunnelSlot::replica)
+            .chain([left])
+            .collect();
         if self.slots[slot].is_changing_url() {
             replicas.remove(&left);
         }
@@ -229,7 +254,11 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// The slot number for the hello of this slot's current dial. A gateway fences an earlier tunnel that has the
     /// same number, so a slot alternates between two numbers when it changes its URL.
     pub fn hello_slot(&self, slot: usize) -> usize {
-        if self.slots[slot].has_alternate_number() { slot + self.max_slots } else { slot }
+        if self.slots[slot].has_alternate_number() {
+            slot + self.max_slots
+        } else {
+            slot
+        }
     }
 
     /// Whether the dial with this `epoch` only tries out a URL that the agent does not depend on. Its failure is
@@ -243,19 +272,23 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// Whether the dial with this `epoch` is to a URL that has failed before, and has not worked since.
     pub fn is_retry(&self, slot: usize, epoch: u64) -> bool {
-        self.connecting_slot(slot, epoch).is_some_and(|slot| self.gateways[slot.gateway()].is_failing)
+        self.connecting_slot(slot, epoch)
+            .is_some_and(|slot| self.gateways[slot.gateway()].is_failing)
     }
 
     /// Records that the gateway has used a connection, which proves that it carries data.
     pub fn on_verified(&mut self, slot: usize, epoch: u64, now: Instant) {
         self.revoked = false;
-        let Some(state) = self.current_slot(slot, epoch) else { return };
+        let Some(state) = self.current_slot(slot, epoch) else {
+            return;
+        };
         let released = state.on_verified(now);
         let gateway = state.gateway();
         self.gateways[gateway].on_verified();
         self.last_verified = gateway;
         if let Some(epoch) = released {
-            self.commands.push_back(UplinkCommand::Release { slot, epoch });
+            self.commands
+                .push_back(UplinkCommand::Release { slot, epoch });
             return self.restart_rebalance(now);
         }
         self.schedule_rebalance(now);
@@ -265,7 +298,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// is dialed.
     pub fn on_gateway_draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
-        let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else { return };
+        let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else {
+            return;
+        };
         self.gateways[gateway].avoid_until = Some(now + DRAINING_AVOID_PERIOD);
         if self.draining.len() == MAX_DRAINING_CONNECTIONS {
             self.draining.pop_front();
@@ -278,7 +313,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// The old connection stays open for its sessions, and counts as verified until that dial has succeeded or failed.
     pub fn on_gateway_handover(&mut self, slot: usize, epoch: u64, now: Instant) {
         let next_epoch = self.epoch + 1;
-        let is_verified = |slot: &&mut TunnelSlot| matches!(slot.phase(), SlotPhase::Verified { .. });
+        let is_verified =
+            |slot: &&mut TunnelSlot| matches!(slot.phase(), SlotPhase::Verified { .. });
         let Some(current) = self.current_slot(slot, epoch).filter(is_verified) else {
             self.disconnect(slot, epoch, DisconnectReason::Closed, now);
             return;
@@ -286,7 +322,11 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let gateway = current.gateway();
         current.start_replacing(next_epoch);
         self.epoch = next_epoch;
-        self.commands.push_back(UplinkCommand::Dial { slot, gateway, epoch: next_epoch });
+        self.commands.push_back(UplinkCommand::Dial {
+            slot,
+            gateway,
+            epoch: next_epoch,
+        });
     }
 
     /// Records that a connection closed or a dial failed. `random` must be uniformly distributed.
@@ -299,18 +339,32 @@ impl<U: Clone + PartialEq> Uplink<U> {
         random: u64,
     ) {
         self.random = random;
-        if let Some(index) = self.draining.iter().position(|(draining, _)| *draining == epoch) {
+        if let Some(index) = self
+            .draining
+            .iter()
+            .position(|(draining, _)| *draining == epoch)
+        {
             // The draining process has ended, and a new one may start soon.
-            let gateway = self.draining.remove(index).map_or(0, |(_, gateway)| gateway);
+            let gateway = self
+                .draining
+                .remove(index)
+                .map_or(0, |(_, gateway)| gateway);
             self.gateways[gateway].avoid_until = None;
             return self.restart_rebalance(now);
         }
         let has_dial_failed =
             self.connecting_slot(slot, epoch).is_some() && reason != DisconnectReason::Duplicate;
         // A proxy that allows only some URLs must not slow down the dials to those.
-        let is_blocked_trial = reason == DisconnectReason::ProxyRefused && self.is_trial(slot, epoch);
-        let reason = if is_blocked_trial { DisconnectReason::Unreachable } else { reason };
-        let Some(gateway) = self.disconnect(slot, epoch, reason, now) else { return };
+        let is_blocked_trial =
+            reason == DisconnectReason::ProxyRefused && self.is_trial(slot, epoch);
+        let reason = if is_blocked_trial {
+            DisconnectReason::Unreachable
+        } else {
+            reason
+        };
+        let Some(gateway) = self.disconnect(slot, epoch, reason, now) else {
+            return;
+        };
         self.gateways[gateway].is_failing |= has_dial_failed;
         self.revoked |= reason == DisconnectReason::Revoked;
         self.gateways[gateway].failures = self.gateways[gateway].failures.saturating_add(1);
@@ -319,38 +373,52 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// Records that the agent has a new certificate. Tunnels that were refused are redialed immediately.
     pub fn on_credential_changed(&mut self, now: Instant) {
-        self.slots.iter_mut().for_each(|slot| slot.retry_if_refused(now));
+        self.slots
+            .iter_mut()
+            .for_each(|slot| slot.retry_if_refused(now));
     }
 
     /// Stops dialing. Existing connections are not affected.
     pub fn stop_dialing(&mut self) {
         self.stopped = true;
-        self.commands.retain(|command| !matches!(command, UplinkCommand::Dial { .. }));
+        self.commands
+            .retain(|command| !matches!(command, UplinkCommand::Dial { .. }));
     }
 
     /// Returns when to call [`Self::handle_timeout`], or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let waits = self.slots.iter().filter(|slot| !(self.stopped && slot.is_waiting()));
+        let waits = self
+            .slots
+            .iter()
+            .filter(|slot| !(self.stopped && slot.is_waiting()));
         let rebalance_at = self.rebalance_at.filter(|_| !self.stopped);
-        waits.filter_map(TunnelSlot::deadline).chain(rebalance_at).min()
+        waits
+            .filter_map(TunnelSlot::deadline)
+            .chain(rebalance_at)
+            .min()
     }
 
     /// Processes the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         for index in 0..self.slots.len() {
-            if self.slots[index].deadline().is_none_or(|deadline| deadline > now) {
+            if self.slots[index]
+                .deadline()
+                .is_none_or(|deadline| deadline > now)
+            {
                 continue;
             }
             match self.slots[index].phase() {
                 SlotPhase::Waiting { .. } if !self.stopped => {
-                    let gateway =
-                        self.choose_fallback(index).unwrap_or_else(|| self.choose_gateway(index, now));
+                    let gateway = self
+                        .choose_fallback(index)
+                        .unwrap_or_else(|| self.choose_gateway(index, now));
                     self.dial(index, gateway);
                 }
                 SlotPhase::Unverified { .. } => {
                     let epoch = self.slots[index].epoch();
                     self.slots[index].start_recycling();
-                    self.commands.push_back(UplinkCommand::Recycle { slot: index, epoch });
+                    self.commands
+                        .push_back(UplinkCommand::Recycle { slot: index, epoch });
                 }
                 SlotPhase::Waiting { .. } | SlotPhase::Dialing | SlotPhase::Verified { .. } => {}
             }
@@ -378,12 +446,19 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// When the tunnel with index `slot` is dialed next, or `None` if it is not waiting to dial.
     pub fn next_dial_time(&self, slot: usize) -> Option<Instant> {
-        self.slots.get(slot).filter(|slot| slot.is_waiting()).and_then(TunnelSlot::deadline)
+        self.slots
+            .get(slot)
+            .filter(|slot| slot.is_waiting())
+            .and_then(TunnelSlot::deadline)
     }
 
     /// Adds slots until there are `min_slots`, and one for each current URL as far as that is allowed.
     fn add_slots(&mut self, min_slots: usize, now: Instant) {
-        let urls = self.gateways.iter().filter(|gateway| gateway.address.is_current()).count();
+        let urls = self
+            .gateways
+            .iter()
+            .filter(|gateway| gateway.address.is_current())
+            .count();
         let mut start = now;
         while self.slots.len() < urls.min(self.max_slots).max(min_slots) {
             self.slots.push(TunnelSlot::waiting_until(start));
@@ -395,7 +470,11 @@ impl<U: Clone + PartialEq> Uplink<U> {
         self.epoch += 1;
         self.gateways[gateway].last_dial = self.epoch;
         self.slots[index].start_dialing(gateway, self.epoch);
-        self.commands.push_back(UplinkCommand::Dial { slot: index, gateway, epoch: self.epoch });
+        self.commands.push_back(UplinkCommand::Dial {
+            slot: index,
+            gateway,
+            epoch: self.epoch,
+        });
     }
 
     /// Removes the connection with this `epoch` from a tunnel slot, and returns its gateway's index. Returns
@@ -419,11 +498,17 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// Returns the slot if its connection has this `epoch` and is not verified yet.
     fn connecting_slot(&self, slot: usize, epoch: u64) -> Option<&TunnelSlot> {
         let slot = self.slots.get(slot).filter(|slot| slot.epoch() == epoch)?;
-        matches!(slot.phase(), SlotPhase::Dialing | SlotPhase::Unverified { .. }).then_some(slot)
+        matches!(
+            slot.phase(),
+            SlotPhase::Dialing | SlotPhase::Unverified { .. }
+        )
+        .then_some(slot)
     }
 
     fn current_slot(&mut self, slot: usize, epoch: u64) -> Option<&mut TunnelSlot> {
-        self.slots.get_mut(slot).filter(|slot| slot.epoch() == epoch && !slot.is_waiting())
+        self.slots
+            .get_mut(slot)
+            .filter(|slot| slot.epoch() == epoch && !slot.is_waiting())
     }
 }
 

@@ -113,14 +113,19 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_before = (now - CLOCK_SKEW_ALLOWANCE).into();
         params.not_after = (now + ROOT_LIFETIME).into();
-        let certificate = params.self_signed(key.pair()).map_err(|source| CaError::Sign { source })?;
+        let certificate = params
+            .self_signed(key.pair())
+            .map_err(|source| CaError::Sign { source })?;
         Self::from_parts(key, certificate.into())
     }
 
     /// Returns the stored form: the encrypted key and the PEM certificate.
     pub fn export(&self, operator_key: &OperatorKey) -> Result<SealedCa, CaError> {
         let sealed_key = operator_key.seal(SEAL_PURPOSE, self.key.pair().serialized_der())?;
-        Ok(SealedCa { sealed_key, certificate_pem: self.certificate_pem() })
+        Ok(SealedCa {
+            sealed_key,
+            certificate_pem: self.certificate_pem(),
+        })
     }
 
     /// Loads a CA from the output of [`Self::export`].
@@ -161,10 +166,16 @@ impl CertificateAuthority {
     pub fn cross_sign(&self, successor: &Self) -> Result<String, CaError> {
         let (_, parsed) =
             X509Certificate::from_der(&successor.certificate).map_err(|_| CaError::InvalidRoot)?;
-        let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+        let name = parsed
+            .subject()
+            .iter_common_name()
+            .next()
+            .and_then(|name| name.as_str().ok());
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name.ok_or(CaError::InvalidRoot)?);
+        params
+            .distinguished_name
+            .push(DnType::CommonName, name.ok_or(CaError::InvalidRoot)?);
         params.serial_number = Some(serial::generate(successor.validity.not_before, 0));
         // No path length limit, because the successor will vouch for its own successor.
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -172,8 +183,14 @@ impl CertificateAuthority {
         params.not_before = successor.validity.not_before.into();
         params.not_after = successor.validity.not_after.into();
         let sign_error = |source| CaError::Sign { source };
-        let issuer = Issuer::from_ca_cert_der(&self.certificate, self.key.pair()).map_err(sign_error)?;
-        Ok(to_pem(params.signed_by(successor.key.pair(), &issuer).map_err(sign_error)?.der()))
+        let issuer =
+            Issuer::from_ca_cert_der(&self.certificate, self.key.pair()).map_err(sign_error)?;
+        Ok(to_pem(
+            params
+                .signed_by(successor.key.pair(), &issuer)
+                .map_err(sign_error)?
+                .der(),
+        ))
     }
 
     /// Returns the active root certificate.
@@ -188,7 +205,10 @@ impl CertificateAuthority {
 
     /// Returns all trusted root certificates, the active one first.
     pub fn bundle_pem(&self) -> String {
-        std::iter::once(&self.certificate).chain(&self.extra_roots).map(to_pem).collect()
+        std::iter::once(&self.certificate)
+            .chain(&self.extra_roots)
+            .map(to_pem)
+            .collect()
     }
 
     /// Returns the subject name of the active root certificate. It equals the
@@ -207,12 +227,18 @@ impl CertificateAuthority {
     }
 
     fn from_parts(key: PrivateKey, certificate: CertificateDer<'static>) -> Result<Self, CaError> {
-        let (_, parsed) = X509Certificate::from_der(&certificate).map_err(|_| CaError::InvalidRoot)?;
+        let (_, parsed) =
+            X509Certificate::from_der(&certificate).map_err(|_| CaError::InvalidRoot)?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.pair().public_key_raw() {
             return Err(CaError::KeyMismatch);
         }
         let validity = Validity::from_der(&certificate)?;
-        Ok(Self { key, certificate, validity, extra_roots: Vec::new() })
+        Ok(Self {
+            key,
+            certificate,
+            validity,
+            extra_roots: Vec::new(),
+        })
     }
 }
 
@@ -226,7 +252,8 @@ impl fmt::Debug for CertificateAuthority {
 }
 
 fn root_from_pem(pem: &str) -> Result<CertificateDer<'static>, CaError> {
-    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| CaError::InvalidRoot)?;
+    let certificate =
+        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| CaError::InvalidRoot)?;
     match X509Certificate::from_der(&certificate) {
         Ok((_, parsed)) if parsed.is_ca() => Ok(certificate),
         _ => Err(CaError::InvalidRoot),

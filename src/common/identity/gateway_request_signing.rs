@@ -26,7 +26,11 @@ impl VerifyingKey for TokenKey {
 
 impl VerifyingKey for GatewayKeys<'_> {
     fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
-        self.0.iter().any(|key| UnparsedPublicKey::new(&ED25519, key).verify(message, signature).is_ok())
+        self.0.iter().any(|key| {
+            UnparsedPublicKey::new(&ED25519, key)
+                .verify(message, signature)
+                .is_ok()
+        })
     }
 }
 
@@ -49,7 +53,9 @@ mod tests {
         assert!(parse(&signed.to_string()).is_valid(group, &key));
         assert!(!signed.is_valid(GroupId::from_random(2), &key));
         assert!(!signed.is_valid(group, &TokenKey::generate().unwrap()));
-        let altered = signed.to_string().replace(&member.to_string(), &AgentId::from_random(3).to_string());
+        let altered = signed
+            .to_string()
+            .replace(&member.to_string(), &AgentId::from_random(3).to_string());
         assert!(!parse(&altered).is_valid(group, &key));
     }
 }

@@ -44,10 +44,16 @@ pub enum SealError {
     #[error(
         "the {purpose} was encrypted with operator key {sealed_under}, but the configured operator key is {configured}"
     )]
-    WrongKey { purpose: String, sealed_under: String, configured: String },
+    WrongKey {
+        purpose: String,
+        sealed_under: String,
+        configured: String,
+    },
     #[error("the encrypted {purpose} has an unrecognized format")]
     NotSealed { purpose: String },
-    #[error("failed to decrypt the {purpose}: the data is corrupt or was encrypted for a different purpose")]
+    #[error(
+        "failed to decrypt the {purpose}: the data is corrupt or was encrypted for a different purpose"
+    )]
     AuthenticationFailed { purpose: String },
     #[error("failed to encrypt the {purpose}")]
     EncryptionFailed { purpose: String },
@@ -72,7 +78,9 @@ impl OperatorKey {
         if text.len() < MIN_OPERATOR_KEY_BYTES {
             return Err(SealError::ShortKey { length: text.len() });
         }
-        Ok(Self { text: Zeroizing::new(text.to_owned()) })
+        Ok(Self {
+            text: Zeroizing::new(text.to_owned()),
+        })
     }
 
     /// Loads the key at `path`, or creates the file with 32 random bytes and mode 0600. Processes that start
@@ -102,10 +110,13 @@ impl OperatorKey {
     /// Encrypts `plaintext`. Decryption requires the same key and `purpose`.
     pub fn seal(&self, purpose: &str, plaintext: &[u8]) -> Result<String, SealError> {
         let fingerprint = self.fingerprint();
-        let encryption_failed = |_| SealError::EncryptionFailed { purpose: purpose.to_owned() };
+        let encryption_failed = |_| SealError::EncryptionFailed {
+            purpose: purpose.to_owned(),
+        };
         let nonce = random::<NONCE_LEN>();
         // Encrypt in place, so that no copy of the plaintext remains.
-        let mut sealed = Zeroizing::new(Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len()));
+        let mut sealed =
+            Zeroizing::new(Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len()));
         sealed.extend_from_slice(plaintext);
         self.cipher(purpose)
             .and_then(|key| {
@@ -121,7 +132,10 @@ impl OperatorKey {
     /// keys. Returns an empty string if there is none.
     pub fn find_own_ciphertext<'s>(&self, sealed: &'s str) -> &'s str {
         let prefix = format!("{FORMAT}.{}.", self.fingerprint());
-        sealed.split_whitespace().find(|part| part.starts_with(&prefix)).unwrap_or_default()
+        sealed
+            .split_whitespace()
+            .find(|part| part.starts_with(&prefix))
+            .unwrap_or_default()
     }
 
     /// Decrypts the output of [`Self::seal`]. `sealed` may also list values sealed with other keys.
@@ -130,37 +144,54 @@ impl OperatorKey {
     ///
     /// Fails if the value is malformed, was sealed with another key or for another purpose, or was modified.
     pub fn open(&self, purpose: &str, sealed: &str) -> Result<Zeroizing<Vec<u8>>, SealError> {
-        let sealed = Some(self.find_own_ciphertext(sealed)).filter(|own| !own.is_empty()).unwrap_or(sealed);
-        let not_sealed = || SealError::NotSealed { purpose: purpose.to_owned() };
-        let auth_failed = || SealError::AuthenticationFailed { purpose: purpose.to_owned() };
+        let sealed = Some(self.find_own_ciphertext(sealed))
+            .filter(|own| !own.is_empty())
+            .unwrap_or(sealed);
+        let not_sealed = || SealError::NotSealed {
+            purpose: purpose.to_owned(),
+        };
+        let auth_failed = || SealError::AuthenticationFailed {
+            purpose: purpose.to_owned(),
+        };
         let mut parts = sealed.trim().splitn(3, '.');
-        let (Some(FORMAT), Some(sealed_under), Some(body)) = (parts.next(), parts.next(), parts.next())
+        let (Some(FORMAT), Some(sealed_under), Some(body)) =
+            (parts.next(), parts.next(), parts.next())
         else {
             return Err(not_sealed());
         };
         let configured = self.fingerprint();
         if sealed_under != configured {
             let sealed_under = sealed_under.chars().take(16).collect();
-            return Err(SealError::WrongKey { purpose: purpose.to_owned(), sealed_under, configured });
+            return Err(SealError::WrongKey {
+                purpose: purpose.to_owned(),
+                sealed_under,
+                configured,
+            });
         }
         let mut body = Zeroizing::new(URL_SAFE_NO_PAD.decode(body).map_err(|_| auth_failed())?);
-        let (nonce, rest) = body.split_first_chunk_mut::<NONCE_LEN>().ok_or_else(auth_failed)?;
+        let (nonce, rest) = body
+            .split_first_chunk_mut::<NONCE_LEN>()
+            .ok_or_else(auth_failed)?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let aad = Aad::from(associated_data(&configured, purpose));
         let key = self.cipher(purpose).map_err(|_| auth_failed())?;
-        let plaintext = key.open_in_place(nonce, aad, rest).map_err(|_| auth_failed())?;
+        let plaintext = key
+            .open_in_place(nonce, aad, rest)
+            .map_err(|_| auth_failed())?;
         Ok(Zeroizing::new(plaintext.to_vec()))
     }
 
     /// Derives a key from another uniformly random secret.
     pub(crate) fn derive(secret: &[u8], label: &str) -> Self {
         let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), label.as_bytes());
-        Self { text: Zeroizing::new(STANDARD_NO_PAD.encode(derived)) }
+        Self {
+            text: Zeroizing::new(STANDARD_NO_PAD.encode(derived)),
+        }
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Self, SealError> {
-        let text =
-            warren_core::settings::text_file::decode(bytes.to_vec()).map_err(|_| SealError::NotUtf8)?;
+        let text = warren_core::settings::text_file::decode(bytes.to_vec())
+            .map_err(|_| SealError::NotUtf8)?;
         Self::from_text(&Zeroizing::new(text))
     }
 
@@ -206,9 +237,21 @@ mod tests {
     #[test]
     fn seal_and_open_round_trip() {
         let sealed = key('a').seal("ca key", b"plain").unwrap();
-        assert_eq!(key('a').open("ca key", &sealed).unwrap().as_slice(), b"plain");
-        assert_ne!(sealed, key('a').seal("ca key", b"plain").unwrap(), "the nonce is new each time");
-        assert!(key('a').open("ca key", &key('a').seal("ca key", b"").unwrap()).unwrap().is_empty());
+        assert_eq!(
+            key('a').open("ca key", &sealed).unwrap().as_slice(),
+            b"plain"
+        );
+        assert_ne!(
+            sealed,
+            key('a').seal("ca key", b"plain").unwrap(),
+            "the nonce is new each time"
+        );
+        assert!(
+            key('a')
+                .open("ca key", &key('a').seal("ca key", b"").unwrap())
+                .unwrap()
+                .is_empty()
+        );
     }
 
     #[test]
@@ -216,8 +259,14 @@ mod tests {
         let sealed = key('a').seal("ca key", b"plain").unwrap();
         let error = key('b').open("ca key", &sealed).unwrap_err();
         assert!(matches!(error, SealError::WrongKey { .. }));
-        assert!(error.to_string().contains(&key('b').fingerprint()), "{error}");
-        assert!(error.to_string().contains(&key('a').fingerprint()), "{error}");
+        assert!(
+            error.to_string().contains(&key('b').fingerprint()),
+            "{error}"
+        );
+        assert!(
+            error.to_string().contains(&key('a').fingerprint()),
+            "{error}"
+        );
     }
 
     #[test]
@@ -225,17 +274,32 @@ mod tests {
         let [a, b] = ['a', 'b'].map(|letter| key(letter).seal("ca key", b"plain").unwrap());
         let both = format!("{a} {b}");
         for letter in ['a', 'b'] {
-            assert_eq!(key(letter).open("ca key", &both).unwrap().as_slice(), b"plain");
+            assert_eq!(
+                key(letter).open("ca key", &both).unwrap().as_slice(),
+                b"plain"
+            );
         }
-        assert_eq!((key('a').find_own_ciphertext(&both), key('b').find_own_ciphertext(&a)), (a.as_str(), ""));
-        assert!(matches!(key('c').open("ca key", &both), Err(SealError::WrongKey { .. })));
+        assert_eq!(
+            (
+                key('a').find_own_ciphertext(&both),
+                key('b').find_own_ciphertext(&a)
+            ),
+            (a.as_str(), "")
+        );
+        assert!(matches!(
+            key('c').open("ca key", &both),
+            Err(SealError::WrongKey { .. })
+        ));
     }
 
     #[test]
     fn tampering_or_wrong_purpose_is_rejected() {
         let operator = key('a');
         let sealed = operator.seal("ca key", b"plain").unwrap();
-        assert!(matches!(operator.open("token key", &sealed), Err(SealError::AuthenticationFailed { .. })));
+        assert!(matches!(
+            operator.open("token key", &sealed),
+            Err(SealError::AuthenticationFailed { .. })
+        ));
         for at in 0..sealed.len() {
             let mut changed = sealed.clone().into_bytes();
             changed[at] = if changed[at] == b'x' { b'y' } else { b'x' };
@@ -243,9 +307,15 @@ mod tests {
             assert!(operator.open("ca key", &changed).is_err(), "byte {at}");
         }
         for len in 0..sealed.len() {
-            assert!(operator.open("ca key", &sealed[..len]).is_err(), "cut at {len}");
+            assert!(
+                operator.open("ca key", &sealed[..len]).is_err(),
+                "cut at {len}"
+            );
         }
-        assert!(matches!(operator.open("ca key", "hello"), Err(SealError::NotSealed { .. })));
+        assert!(matches!(
+            operator.open("ca key", "hello"),
+            Err(SealError::NotSealed { .. })
+        ));
     }
 
     #[test]
@@ -261,17 +331,26 @@ mod tests {
         let created = OperatorKey::load_or_create(&path).unwrap();
         let loaded = OperatorKey::load_or_create(&path).unwrap();
         assert_eq!(created.fingerprint(), loaded.fingerprint());
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         let error = OperatorKey::load_or_create(&path).unwrap_err();
         assert!(
-            matches!(error, SealError::File(KeyFileError::InsecurePermissions { mode: 0o644, .. })),
+            matches!(
+                error,
+                SealError::File(KeyFileError::InsecurePermissions { mode: 0o644, .. })
+            ),
             "{error}"
         );
     }
 
     #[test]
     fn debug_output_shows_only_fingerprint() {
-        assert_eq!(format!("{:?}", key('a')), format!("OperatorKey({})", key('a').fingerprint()));
+        assert_eq!(
+            format!("{:?}", key('a')),
+            format!("OperatorKey({})", key('a').fingerprint())
+        );
     }
 }

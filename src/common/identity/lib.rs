@@ -45,9 +45,13 @@ pub use ca::{AgentCsr, CaError, CaFingerprint, CertificateAuthority, IssuedCerti
 pub use cookie::{BrowserSession, CookieKey};
 pub use gateway_store_encryption::{OperatorKey, SealError};
 pub use oidc_token_validation::{IdTokenError, Jwks};
-pub use peer_identity::{GatewayIdentity, IdentityError, PeerIdentity, UnverifiedCertificate, Validity};
+pub use peer_identity::{
+    GatewayIdentity, IdentityError, PeerIdentity, UnverifiedCertificate, Validity,
+};
 pub use private_key::{KeyError, PrivateKey};
 pub use registration_token::{TokenClaims, TokenError, TokenKey, TokenVerifier};
 pub use s3_access_key::AccessKeys;
-pub use site_secret_encryption::{OpenedSecret, SiteKey, SiteKeyError, SitePublicKey, verify_site_key_proof};
+pub use site_secret_encryption::{
+    OpenedSecret, SiteKey, SiteKeyError, SitePublicKey, verify_site_key_proof,
+};
 pub use tls::{SwappableKey, TlsError, TrustStore};

@@ -61,9 +61,17 @@ pub struct Jwks(Vec<Jwk>);
 impl Jwks {
     /// Parses a JWK set, skipping encryption keys and unsupported key types.
     pub fn from_json(document: &Value) -> Self {
-        let keys = document["keys"].as_array().into_iter().flatten().take(MAX_KEYS);
+        let keys = document["keys"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .take(MAX_KEYS);
         let parsed = keys.filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
-        Self(parsed.filter(|key| key.common.public_key_use != Some(PublicKeyUse::Encryption)).collect())
+        Self(
+            parsed
+                .filter(|key| key.common.public_key_use != Some(PublicKeyUse::Encryption))
+                .collect(),
+        )
     }
 
     /// Checks the token's signature, issuer, audience, nonce and validity period, and returns its claims.
@@ -88,13 +96,19 @@ impl Jwks {
             return Err(IdTokenError::WrongNonce);
         }
         let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let timestamp =
-            |name: &str| claims.get(name).and_then(Value::as_f64).map(|timestamp| timestamp as u64);
+        let timestamp = |name: &str| {
+            claims
+                .get(name)
+                .and_then(Value::as_f64)
+                .map(|timestamp| timestamp as u64)
+        };
         let expires_s = timestamp("exp").ok_or(IdTokenError::Malformed)?;
         if now_s >= expires_s.saturating_add(LEEWAY_S) {
             return Err(IdTokenError::Expired(now_s - expires_s));
         }
-        let not_before_s = timestamp("iat").max(timestamp("nbf")).ok_or(IdTokenError::Malformed)?;
+        let not_before_s = timestamp("iat")
+            .max(timestamp("nbf"))
+            .ok_or(IdTokenError::Malformed)?;
         if not_before_s > now_s + LEEWAY_S {
             return Err(IdTokenError::NotYetValid(not_before_s - now_s));
         }
@@ -103,7 +117,12 @@ impl Jwks {
 
     /// Returns whether both sets contain the same public key, whatever its ID.
     pub fn shares_key_with(&self, other: &Self) -> bool {
-        self.0.iter().any(|key| other.0.iter().any(|candidate| key.algorithm == candidate.algorithm))
+        self.0.iter().any(|key| {
+            other
+                .0
+                .iter()
+                .any(|candidate| key.algorithm == candidate.algorithm)
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -153,8 +172,12 @@ const SUPPORTED_ALGORITHMS: [Algorithm; 9] = [
 fn allowed_algorithms(key: &Jwk) -> &'static [Algorithm] {
     match &key.algorithm {
         AlgorithmParameters::RSA(_) => &SUPPORTED_ALGORITHMS[..6],
-        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => &[Algorithm::ES256],
-        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => &[Algorithm::ES384],
+        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => {
+            &[Algorithm::ES256]
+        }
+        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => {
+            &[Algorithm::ES384]
+        }
         AlgorithmParameters::OctetKeyPair(_) => &[Algorithm::EdDSA],
         _ => &[],
     }
@@ -167,12 +190,12 @@ fn verify_with_key(token: &str, key: &Jwk, algorithm: Algorithm) -> Result<Claim
     validation.validate_exp = false;
     validation.validate_aud = false;
     validation.required_spec_claims.clear();
-    jsonwebtoken::decode(token, &key, &validation).map(|token| token.claims).map_err(|error| {
-        match error.kind() {
+    jsonwebtoken::decode(token, &key, &validation)
+        .map(|token| token.claims)
+        .map_err(|error| match error.kind() {
             ErrorKind::InvalidSignature => IdTokenError::BadSignature,
             _ => IdTokenError::Malformed,
-        }
-    })
+        })
 }
 
 /// Returns whether the token was issued to `client_id`. A token with several audiences must also name the
@@ -182,7 +205,9 @@ fn has_audience(claims: &Claims, client_id: &str) -> bool {
     match claims.get("aud") {
         Some(Value::String(audience)) => audience == client_id && azp_matches != Some(false),
         Some(Value::Array(audiences)) => {
-            let is_listed = audiences.iter().any(|audience| audience.as_str() == Some(client_id));
+            let is_listed = audiences
+                .iter()
+                .any(|audience| audience.as_str() == Some(client_id));
             is_listed && azp_matches.unwrap_or(audiences.len() == 1)
         }
         _ => false,

@@ -25,7 +25,11 @@ pub enum KeyFileError {
     #[error("`{}` is too large to be a key file (the limit is {MAX_FILE_BYTES} bytes)", path.display())]
     TooLarge { path: PathBuf },
     #[error("failed to {operation} `{}`", path.display())]
-    Io { operation: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        operation: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
 }
 
 /// Reads a private file, or returns `None` if it does not exist.
@@ -35,7 +39,13 @@ pub enum KeyFileError {
 /// Fails if the file is unreadable, is not a regular file or exceeds [`MAX_FILE_BYTES`]. On Unix, also fails
 /// if other users have access, because the key may have leaked (see [`permissions::insecure_key_mode`]).
 pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileError> {
-    let io_error = |operation| move |source| KeyFileError::Io { operation, path: path.to_owned(), source };
+    let io_error = |operation| {
+        move |source| KeyFileError::Io {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
+    };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -44,17 +54,28 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
     // Check the open file rather than the path, which could be replaced after the check.
     let metadata = file.metadata().map_err(io_error("stat"))?;
     if !metadata.is_file() {
-        return Err(KeyFileError::NotAFile { path: path.to_owned() });
+        return Err(KeyFileError::NotAFile {
+            path: path.to_owned(),
+        });
     }
     if let Some(mode) = permissions::insecure_key_mode(&file, &metadata) {
-        return Err(KeyFileError::InsecurePermissions { path: path.to_owned(), mode });
+        return Err(KeyFileError::InsecurePermissions {
+            path: path.to_owned(),
+            mode,
+        });
     }
     // Allocate once: reallocation would leave copies of the key in freed memory.
     let capacity = metadata.len().min(MAX_FILE_BYTES) + 1;
-    let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(capacity).unwrap_or_default()));
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(io_error("read"))?;
+    let mut bytes = Zeroizing::new(Vec::with_capacity(
+        usize::try_from(capacity).unwrap_or_default(),
+    ));
+    file.take(MAX_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)
+        .map_err(io_error("read"))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(KeyFileError::TooLarge { path: path.to_owned() });
+        return Err(KeyFileError::TooLarge {
+            path: path.to_owned(),
+        });
     }
     Ok(Some(bytes))
 }
@@ -82,16 +103,20 @@ pub fn create_private(path: &Path, bytes: &[u8]) -> Result<bool, KeyFileError> {
 /// Fails if the disk is out of blocks or inodes, or if the directory is read-only.
 pub fn check_dir_writable(dir: &Path) -> io::Result<()> {
     let path = dir.join("write-probe");
-    let written = permissions::with_private_mode(OpenOptions::new().write(true).create(true).truncate(true))
-        .open(&path)
-        .and_then(|mut file| file.write_all(&[1; 4_096]));
+    let written =
+        permissions::with_private_mode(OpenOptions::new().write(true).create(true).truncate(true))
+            .open(&path)
+            .and_then(|mut file| file.write_all(&[1; 4_096]));
     written.and(fs::remove_file(&path))
 }
 
 /// Whether `error` means that the disk is full or read-only, as opposed to a wrong path or permission.
 pub fn is_disk_unwritable(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+    matches!(
+        error.kind(),
+        StorageFull | QuotaExceeded | ReadOnlyFilesystem
+    )
 }
 
 fn write_temp_file(path: &Path, bytes: &[u8]) -> Result<PathBuf, KeyFileError> {
@@ -106,13 +131,27 @@ fn write_temp_file(path: &Path, bytes: &[u8]) -> Result<PathBuf, KeyFileError> {
         Err(source) => {
             // Best effort. The error names the file that may be left behind.
             let _ = fs::remove_file(&temp_path);
-            Err(KeyFileError::Io { operation: "write", path: temp_path, source })
+            Err(KeyFileError::Io {
+                operation: "write",
+                path: temp_path,
+                source,
+            })
         }
     }
 }
 
-fn finish_write(path: &Path, temp_path: &Path, link_result: io::Result<()>) -> Result<bool, KeyFileError> {
-    let io_error = |operation| move |source| KeyFileError::Io { operation, path: path.to_owned(), source };
+fn finish_write(
+    path: &Path,
+    temp_path: &Path,
+    link_result: io::Result<()>,
+) -> Result<bool, KeyFileError> {
+    let io_error = |operation| {
+        move |source| KeyFileError::Io {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
+    };
     // The temporary file still exists after a hard link or a failure, but not after a rename.
     let _ = fs::remove_file(temp_path);
     let created = match link_result {
@@ -143,7 +182,11 @@ mod tests {
         write_private(&path, b"two").unwrap();
         assert_eq!(read_private(&path).unwrap().unwrap().as_slice(), b"two");
         assert_eq!(mode(&path), 0o600);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "no temporary file remains"
+        );
     }
 
     #[test]
@@ -188,13 +231,22 @@ mod tests {
     #[test]
     fn directories_and_oversized_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(matches!(read_private(dir.path()), Err(KeyFileError::NotAFile { .. })));
+        assert!(matches!(
+            read_private(dir.path()),
+            Err(KeyFileError::NotAFile { .. })
+        ));
         let path = dir.path().join("large");
         write_private(&path, &vec![0; MAX_FILE_BYTES as usize + 1]).unwrap();
-        assert!(matches!(read_private(&path), Err(KeyFileError::TooLarge { .. })));
+        assert!(matches!(
+            read_private(&path),
+            Err(KeyFileError::TooLarge { .. })
+        ));
         assert!(matches!(
             write_private(&dir.path().join("no/such"), b""),
-            Err(KeyFileError::Io { operation: "write", .. })
+            Err(KeyFileError::Io {
+                operation: "write",
+                ..
+            })
         ));
     }
 }

@@ -41,7 +41,11 @@ pub enum IdentityError {
     #[strum(serialize = "cert_not_yet_valid")]
     NotYetValid { agent: AgentId, wait: Duration },
     #[error("agent {agent} belongs to group {group}, not {expected}")]
-    GroupMismatch { agent: AgentId, group: GroupId, expected: GroupId },
+    GroupMismatch {
+        agent: AgentId,
+        group: GroupId,
+        expected: GroupId,
+    },
 }
 
 impl IdentityError {
@@ -70,7 +74,12 @@ impl Validity {
 
     /// Returns when to renew the certificate: halfway through its validity period.
     pub fn renew_at(&self) -> SystemTime {
-        self.not_before + self.not_after.duration_since(self.not_before).unwrap_or_default() / 2
+        self.not_before
+            + self
+                .not_after
+                .duration_since(self.not_before)
+                .unwrap_or_default()
+                / 2
     }
 
     pub fn contains(&self, now: SystemTime) -> bool {
@@ -86,7 +95,9 @@ impl Validity {
         let validity = certificate.validity();
         let time = |seconds: i64| {
             let seconds = u64::try_from(seconds).map_err(|_| IdentityError::Malformed)?;
-            UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).ok_or(IdentityError::Malformed)
+            UNIX_EPOCH
+                .checked_add(Duration::from_secs(seconds))
+                .ok_or(IdentityError::Malformed)
         };
         Ok(Self {
             not_before: time(validity.not_before.timestamp())?,
@@ -114,8 +125,13 @@ impl PeerIdentity {
     /// # Errors
     ///
     /// Fails if the chain is missing or empty, or if [`Self::from_leaf`] fails.
-    pub fn from_chain(chain: Option<&[CertificateDer<'_>]>, now: SystemTime) -> Result<Self, IdentityError> {
-        let leaf = chain.and_then(<[_]>::first).ok_or(IdentityError::NoCertificate)?;
+    pub fn from_chain(
+        chain: Option<&[CertificateDer<'_>]>,
+        now: SystemTime,
+    ) -> Result<Self, IdentityError> {
+        let leaf = chain
+            .and_then(<[_]>::first)
+            .ok_or(IdentityError::NoCertificate)?;
         Self::from_leaf(leaf, now)
     }
 
@@ -143,14 +159,23 @@ impl PeerIdentity {
     ///
     /// Returns [`IdentityError::Expired`] or [`IdentityError::NotYetValid`].
     pub fn check_validity(&self, now: SystemTime) -> Result<(), IdentityError> {
-        let Validity { not_before, not_after } = self.validity;
+        let Validity {
+            not_before,
+            not_after,
+        } = self.validity;
         if let Ok(wait) = not_before.duration_since(now)
             && !wait.is_zero()
         {
-            return Err(IdentityError::NotYetValid { agent: self.agent, wait });
+            return Err(IdentityError::NotYetValid {
+                agent: self.agent,
+                wait,
+            });
         }
         match now.duration_since(not_after) {
-            Ok(ago) if !ago.is_zero() => Err(IdentityError::Expired { agent: self.agent, ago }),
+            Ok(ago) if !ago.is_zero() => Err(IdentityError::Expired {
+                agent: self.agent,
+                ago,
+            }),
             _ => Ok(()),
         }
     }
@@ -164,7 +189,11 @@ impl PeerIdentity {
         if self.group == expected {
             return Ok(());
         }
-        Err(IdentityError::GroupMismatch { agent: self.agent, group: self.group, expected })
+        Err(IdentityError::GroupMismatch {
+            agent: self.agent,
+            group: self.group,
+            expected,
+        })
     }
 }
 
@@ -190,11 +219,26 @@ impl UnverifiedCertificate {
         let (group, agent) = read_group_and_agent(&certificate)?;
         let serial = hex_serial(certificate.raw_serial());
         let validity = Validity::from_certificate(&certificate)?;
-        let key_hash = digest::digest(&digest::SHA256, &certificate.public_key().subject_public_key.data);
+        let key_hash = digest::digest(
+            &digest::SHA256,
+            &certificate.public_key().subject_public_key.data,
+        );
         let unit = certificate.subject().iter_organizational_unit().next();
-        let attributes = unit.and_then(|unit| unit.as_str().ok()).unwrap_or_default().to_owned();
-        let identity = PeerIdentity { group, agent, serial, validity };
-        Ok(Self { identity, key_hash: key_hash.as_ref().to_vec(), attributes })
+        let attributes = unit
+            .and_then(|unit| unit.as_str().ok())
+            .unwrap_or_default()
+            .to_owned();
+        let identity = PeerIdentity {
+            group,
+            agent,
+            serial,
+            validity,
+        };
+        Ok(Self {
+            identity,
+            key_hash: key_hash.as_ref().to_vec(),
+            attributes,
+        })
     }
 }
 
@@ -210,8 +254,15 @@ impl GatewayIdentity {
     /// Reads the identity from rustls's `peer_certificates()`. Returns `None` if the peer is not a gateway.
     pub fn from_chain(chain: Option<&[CertificateDer<'_>]>) -> Option<Self> {
         let leaf = parse_certificate(chain?.first()?).ok()?;
-        let gateway = identity_uri_path(&leaf).ok()?.strip_prefix(GATEWAY_PATH_PREFIX)?.parse().ok()?;
-        Some(Self { gateway, validity: Validity::from_certificate(&leaf).ok()? })
+        let gateway = identity_uri_path(&leaf)
+            .ok()?
+            .strip_prefix(GATEWAY_PATH_PREFIX)?
+            .parse()
+            .ok()?;
+        Some(Self {
+            gateway,
+            validity: Validity::from_certificate(&leaf).ok()?,
+        })
     }
 }
 
@@ -247,13 +298,17 @@ fn parse_certificate(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
     }
 }
 
-fn read_group_and_agent(certificate: &X509Certificate<'_>) -> Result<(GroupId, AgentId), IdentityError> {
+fn read_group_and_agent(
+    certificate: &X509Certificate<'_>,
+) -> Result<(GroupId, AgentId), IdentityError> {
     parse_agent_path(identity_uri_path(certificate)?).ok_or(IdentityError::NotAnAgent)
 }
 
 /// Returns the part after [`URI_SCHEME`] in the certificate's only identity URI.
 fn identity_uri_path<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, IdentityError> {
-    let names = certificate.subject_alternative_name().map_err(|_| IdentityError::Malformed)?;
+    let names = certificate
+        .subject_alternative_name()
+        .map_err(|_| IdentityError::Malformed)?;
     let paths: Vec<&str> = names
         .iter()
         .flat_map(|names| &names.value.general_names)

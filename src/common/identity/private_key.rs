@@ -35,9 +35,11 @@ pub struct PrivateKey {
 impl PrivateKey {
     /// Generates a random key.
     pub fn generate() -> Result<Self, KeyError> {
-        let pair =
-            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|source| KeyError::Generate { source })?;
-        Ok(Self { pair: Zeroizing::new(pair) })
+        let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+            .map_err(|source| KeyError::Generate { source })?;
+        Ok(Self {
+            pair: Zeroizing::new(pair),
+        })
     }
 
     /// Loads the key at `path`, or returns `None` if the file does not exist.
@@ -46,7 +48,9 @@ impl PrivateKey {
     ///
     /// Fails if the file is unreadable, is accessible to other users, or is not a P-256 key in PEM format.
     pub fn load(path: &Path) -> Result<Option<Self>, KeyError> {
-        let Some(bytes) = owner_only_file::read_private(path)? else { return Ok(None) };
+        let Some(bytes) = owner_only_file::read_private(path)? else {
+            return Ok(None);
+        };
         Self::from_pem(str::from_utf8(&bytes).map_err(|_| KeyError::NotPem)?).map(Some)
     }
 
@@ -59,7 +63,9 @@ impl PrivateKey {
     /// Returns a PEM certificate signing request for this key. It has no names, because the gateway chooses
     /// them.
     pub fn csr_pem(&self) -> Result<String, KeyError> {
-        self.build_csr()?.pem().map_err(|source| KeyError::Csr { source })
+        self.build_csr()?
+            .pem()
+            .map_err(|source| KeyError::Csr { source })
     }
 
     /// Like [`Self::csr_pem`], but in DER.
@@ -75,7 +81,9 @@ impl PrivateKey {
     pub(crate) fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
         let pair = KeyPair::from_pkcs8_der_and_sign_algo(&der.into(), &PKCS_ECDSA_P256_SHA256)
             .map_err(|source| KeyError::Invalid { source })?;
-        Ok(Self { pair: Zeroizing::new(pair) })
+        Ok(Self {
+            pair: Zeroizing::new(pair),
+        })
     }
 
     pub(crate) fn pair(&self) -> &KeyPair {
@@ -85,13 +93,17 @@ impl PrivateKey {
     fn from_pem(pem: &str) -> Result<Self, KeyError> {
         let pair = KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256)
             .map_err(|source| KeyError::Invalid { source })?;
-        Ok(Self { pair: Zeroizing::new(pair) })
+        Ok(Self {
+            pair: Zeroizing::new(pair),
+        })
     }
 
     fn build_csr(&self) -> Result<rcgen::CertificateSigningRequest, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        params.serialize_request(&*self.pair).map_err(|source| KeyError::Csr { source })
+        params
+            .serialize_request(&*self.pair)
+            .map_err(|source| KeyError::Csr { source })
     }
 }
 
@@ -116,7 +128,10 @@ mod tests {
         key.save(&path).unwrap();
         let loaded = PrivateKey::load(&path).unwrap().unwrap();
         assert_eq!(loaded.pair.public_key_raw(), key.pair.public_key_raw());
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         assert!(matches!(
             PrivateKey::load(&path),
@@ -129,11 +144,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.key");
         owner_only_file::write_private(&path, b"hello").unwrap();
-        assert!(matches!(PrivateKey::load(&path), Err(KeyError::Invalid { .. })));
+        assert!(matches!(
+            PrivateKey::load(&path),
+            Err(KeyError::Invalid { .. })
+        ));
     }
 
     #[test]
     fn debug_output_hides_key() {
-        assert_eq!(format!("{:?}", PrivateKey::generate().unwrap()), "PrivateKey(P-256)");
+        assert_eq!(
+            format!("{:?}", PrivateKey::generate().unwrap()),
+            "PrivateKey(P-256)"
+        );
     }
 }

@@ -120,8 +120,8 @@ impl TokenKey {
     /// Generates a random key.
     pub fn generate() -> Result<Self, TokenError> {
         let pair = Ed25519KeyPair::generate().map_err(|_| TokenError::Key)?;
-        let pkcs8 =
-            AsDer::<aws_lc_rs::encoding::Pkcs8V1Der<'_>>::as_der(&pair).map_err(|_| TokenError::Key)?;
+        let pkcs8 = AsDer::<aws_lc_rs::encoding::Pkcs8V1Der<'_>>::as_der(&pair)
+            .map_err(|_| TokenError::Key)?;
         Self::from_pkcs8(pkcs8.as_ref())
     }
 
@@ -173,7 +173,11 @@ impl TokenKey {
         if claims.customer.is_some() && claims.org_only {
             return Err(TokenError::ConflictingScope);
         }
-        let payload = JwtPayload { iss: ISSUER, aud: AUDIENCE, claims };
+        let payload = JwtPayload {
+            iss: ISSUER,
+            aud: AUDIENCE,
+            claims,
+        };
         jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &payload, &self.encoding_key)
             .map_err(|source| TokenError::Sign { source })
     }
@@ -190,15 +194,24 @@ impl TokenKey {
     fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, TokenError> {
         let pair = Ed25519KeyPair::from_pkcs8(pkcs8).map_err(|_| TokenError::Key)?;
         let public = pair.public_key().as_ref();
-        let verifier = TokenVerifier { public: public.try_into().map_err(|_| TokenError::Key)? };
+        let verifier = TokenVerifier {
+            public: public.try_into().map_err(|_| TokenError::Key)?,
+        };
         let encoding_key = EncodingKey::from_ed_der(pkcs8);
-        Ok(Self { pkcs8: Zeroizing::new(pkcs8.to_vec()), pair, encoding_key, verifier })
+        Ok(Self {
+            pkcs8: Zeroizing::new(pkcs8.to_vec()),
+            pair,
+            encoding_key,
+            verifier,
+        })
     }
 }
 
 impl fmt::Debug for TokenKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TokenKey").field("verifier", &self.verifier).finish_non_exhaustive()
+        f.debug_struct("TokenKey")
+            .field("verifier", &self.verifier)
+            .finish_non_exhaustive()
     }
 }
 
@@ -234,12 +247,16 @@ impl TokenVerifier {
         if payload["iss"] != ISSUER || payload["aud"] != AUDIENCE {
             return Err(TokenError::WrongAudience);
         }
-        let claims: TokenClaims = serde_json::from_value(payload).map_err(|_| TokenError::Malformed)?;
+        let claims: TokenClaims =
+            serde_json::from_value(payload).map_err(|_| TokenError::Malformed)?;
         if claims.customer.is_some() && claims.org_only {
             return Err(TokenError::ConflictingScope);
         }
-        let to_time =
-            |seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).ok_or(TokenError::Malformed);
+        let to_time = |seconds| {
+            UNIX_EPOCH
+                .checked_add(Duration::from_secs(seconds))
+                .ok_or(TokenError::Malformed)
+        };
         let expires = to_time(claims.expires_at)?;
         if now >= expires {
             return Err(TokenError::Expired { at: expires });
@@ -247,7 +264,9 @@ impl TokenVerifier {
         if let Some(not_before) = claims.not_before
             && now < to_time(not_before)?
         {
-            return Err(TokenError::NotYetValid { at: to_time(not_before)? });
+            return Err(TokenError::NotYetValid {
+                at: to_time(not_before)?,
+            });
         }
         Ok(claims)
     }
@@ -261,7 +280,9 @@ impl TokenVerifier {
         jsonwebtoken::decode(text, &DecodingKey::from_ed_der(&self.public), &validation)
             .map(|token| token.claims)
             .map_err(|error| match error.kind() {
-                ErrorKind::InvalidSignature | ErrorKind::InvalidAlgorithm => TokenError::BadSignature,
+                ErrorKind::InvalidSignature | ErrorKind::InvalidAlgorithm => {
+                    TokenError::BadSignature
+                }
                 _ => TokenError::Malformed,
             })
     }

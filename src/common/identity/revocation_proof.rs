@@ -18,7 +18,10 @@ fn signing_input(group: GroupId, agent: AgentId) -> String {
 
 /// Returns the agent that a proof names, without verifying the proof.
 pub fn claimed_agent(proof: &[u8]) -> Option<AgentId> {
-    str::from_utf8(proof.get(SIGNATURE_BYTES..)?).ok()?.parse().ok()
+    str::from_utf8(proof.get(SIGNATURE_BYTES..)?)
+        .ok()?
+        .parse()
+        .ok()
 }
 
 impl TokenKey {
@@ -32,7 +35,11 @@ impl TokenKey {
     pub fn verify_revocation(&self, group: GroupId, proof: &[u8]) -> Option<AgentId> {
         let agent = claimed_agent(proof)?;
         let key = UnparsedPublicKey::new(&ED25519, *self.verifier().public_key());
-        key.verify(signing_input(group, agent).as_bytes(), proof.get(..SIGNATURE_BYTES)?).ok()?;
+        key.verify(
+            signing_input(group, agent).as_bytes(),
+            proof.get(..SIGNATURE_BYTES)?,
+        )
+        .ok()?;
         Some(agent)
     }
 }
@@ -49,9 +56,20 @@ mod tests {
         let proof = key.sign_revocation(group, agent);
         assert_eq!(key.verify_revocation(group, &proof), Some(agent));
         assert_eq!(key.verify_revocation(GroupId::from_random(2), &proof), None);
-        assert_eq!(TokenKey::generate().unwrap().verify_revocation(group, &proof), None);
+        assert_eq!(
+            TokenKey::generate()
+                .unwrap()
+                .verify_revocation(group, &proof),
+            None
+        );
         let other = AgentId::from_random(2).to_string();
         let forged = [&proof[..SIGNATURE_BYTES], other.as_bytes()].concat();
-        assert_eq!((key.verify_revocation(group, &forged), key.verify_revocation(group, b"")), (None, None));
+        assert_eq!(
+            (
+                key.verify_revocation(group, &forged),
+                key.verify_revocation(group, b"")
+            ),
+            (None, None)
+        );
     }
 }

@@ -54,8 +54,18 @@ mod tests {
     #[test]
     fn access_key_round_trips() {
         let hash = std::array::from_fn(|index| index as u8 * 8);
-        assert_eq!(token_hash_from_access_key_id(&access_key_id_for_hash(&hash)), Some(hash));
-        for invalid in ["", "ab", &"g".repeat(64), &"ü".repeat(32), &"a".repeat(65), &"a".repeat(66)] {
+        assert_eq!(
+            token_hash_from_access_key_id(&access_key_id_for_hash(&hash)),
+            Some(hash)
+        );
+        for invalid in [
+            "",
+            "ab",
+            &"g".repeat(64),
+            &"ü".repeat(32),
+            &"a".repeat(65),
+            &"a".repeat(66),
+        ] {
             assert_eq!(token_hash_from_access_key_id(invalid), None, "{invalid}");
         }
     }

@@ -26,7 +26,9 @@ const LAST_TIME_S: u64 = 253_370_764_800;
 pub enum ClusterKeysError {
     #[error("contains a private key; provide only the cluster's public keys")]
     PrivateKey,
-    #[error("expected a JWKS document or PEM public keys, with at least one RSA, P-256 or P-384 key")]
+    #[error(
+        "expected a JWKS document or PEM public keys, with at least one RSA, P-256 or P-384 key"
+    )]
     NoKeys,
 }
 
@@ -55,13 +57,21 @@ pub fn parse_cluster_keys(text: &str) -> Result<Jwks, ClusterKeysError> {
     if text.contains("PRIVATE KEY") || listed.any(|key| key.get("d").is_some()) {
         return Err(ClusterKeysError::PrivateKey);
     }
-    Some(Jwks::from_json(&document)).filter(|keys| !keys.is_empty()).ok_or(ClusterKeysError::NoKeys)
+    Some(Jwks::from_json(&document))
+        .filter(|keys| !keys.is_empty())
+        .ok_or(ClusterKeysError::NoKeys)
 }
 
 /// Converts a public key or certificate to a JWK (RFC 7518, section 6).
 fn pem_to_jwk(block: &Pem) -> Option<Value> {
     let info = match block.label.as_str() {
-        "CERTIFICATE" => X509Certificate::from_der(&block.contents).ok()?.1.tbs_certificate.subject_pki,
+        "CERTIFICATE" => {
+            X509Certificate::from_der(&block.contents)
+                .ok()?
+                .1
+                .tbs_certificate
+                .subject_pki
+        }
         _ => SubjectPublicKeyInfo::from_der(&block.contents).ok()?.1,
     };
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
@@ -100,9 +110,16 @@ impl<'a> ServiceAccountToken<'a> {
         let text = text.trim();
         let claims: Value =
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text.split('.').nth(1)?).ok()?).ok()?;
-        let (namespace, name) = claims["sub"].as_str()?.strip_prefix(SUBJECT_PREFIX)?.split_once(':')?;
+        let (namespace, name) = claims["sub"]
+            .as_str()?
+            .strip_prefix(SUBJECT_PREFIX)?
+            .split_once(':')?;
         let account = format!("{namespace}/{name}");
-        Some(Self { text, claims, account })
+        Some(Self {
+            text,
+            claims,
+            account,
+        })
     }
 
     /// Returns the ServiceAccount, as `NAMESPACE/NAME`.
@@ -136,8 +153,9 @@ impl<'a> ServiceAccountToken<'a> {
     pub fn check_lifetime(&self, now: SystemTime) -> Result<(), TokenLifetimeError> {
         // A NumericDate may have a fraction (RFC 7519, section 2).
         let time = |claim: &str| {
-            UNIX_EPOCH
-                .checked_add(Duration::from_secs((self.claims[claim].as_f64()? as u64).min(LAST_TIME_S)))
+            UNIX_EPOCH.checked_add(Duration::from_secs(
+                (self.claims[claim].as_f64()? as u64).min(LAST_TIME_S),
+            ))
         };
         match (time("exp"), time("nbf")) {
             (None, _) => Err(TokenLifetimeError::NoExpiry),
@@ -152,7 +170,9 @@ impl<'a> ServiceAccountToken<'a> {
 
 impl std::fmt::Debug for ServiceAccountToken<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ServiceAccountToken").field("account", &self.account).finish_non_exhaustive()
+        f.debug_struct("ServiceAccountToken")
+            .field("account", &self.account)
+            .finish_non_exhaustive()
     }
 }
 
@@ -172,7 +192,10 @@ mod tests {
         let [header, claims] = [&json!({"alg": algorithm, "kid": "k"}), claims]
             .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let signed = format!("{header}.{claims}");
-        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(sign(signed.as_bytes())))
+        format!(
+            "{signed}.{}",
+            URL_SAFE_NO_PAD.encode(sign(signed.as_bytes()))
+        )
     }
 
     #[test]
@@ -184,10 +207,17 @@ mod tests {
             STANDARD.encode(der.as_ref())
         );
         let keys = parse_cluster_keys(&pem).unwrap();
-        let claims = json!({"iss": "one", "sub": "system:serviceaccount:site:agent", "aud": ["warren"]});
+        let claims =
+            json!({"iss": "one", "sub": "system:serviceaccount:site:agent", "aud": ["warren"]});
         let text = encode_token("RS256", &claims, |message| {
             let mut signature = vec![0; key.public_modulus_len()];
-            key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message, &mut signature).unwrap();
+            key.sign(
+                &RSA_PKCS1_SHA256,
+                &SystemRandom::new(),
+                message,
+                &mut signature,
+            )
+            .unwrap();
             signature
         });
         let token = ServiceAccountToken::parse(&text).unwrap();
@@ -196,7 +226,12 @@ mod tests {
         assert!(token.has_audience("warren") && !token.has_audience("war"));
         for algorithm in ["none", "HS256", "RS256"] {
             let forged = encode_token(algorithm, &claims, |_| vec![1; 256]);
-            assert!(!ServiceAccountToken::parse(&forged).unwrap().is_signed_by("one", &keys), "{algorithm}");
+            assert!(
+                !ServiceAccountToken::parse(&forged)
+                    .unwrap()
+                    .is_signed_by("one", &keys),
+                "{algorithm}"
+            );
         }
     }
 
@@ -205,27 +240,50 @@ mod tests {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         for (mut claims, expected) in [
             (json!({"exp": 1_001, "nbf": 1_060}), Ok(())),
-            (json!({"exp": 1_000}), Err(TokenLifetimeError::Expired(at(1_000)))),
-            (json!({"exp": 2_000, "nbf": 1_061}), Err(TokenLifetimeError::NotYetValid(at(1_061)))),
-            (json!({"exp": 2_000.5, "nbf": 1_061.5}), Err(TokenLifetimeError::NotYetValid(at(1_061)))),
-            (json!({"exp": 2_000, "nbf": u64::MAX}), Err(TokenLifetimeError::NotYetValid(at(LAST_TIME_S)))),
+            (
+                json!({"exp": 1_000}),
+                Err(TokenLifetimeError::Expired(at(1_000))),
+            ),
+            (
+                json!({"exp": 2_000, "nbf": 1_061}),
+                Err(TokenLifetimeError::NotYetValid(at(1_061))),
+            ),
+            (
+                json!({"exp": 2_000.5, "nbf": 1_061.5}),
+                Err(TokenLifetimeError::NotYetValid(at(1_061))),
+            ),
+            (
+                json!({"exp": 2_000, "nbf": u64::MAX}),
+                Err(TokenLifetimeError::NotYetValid(at(LAST_TIME_S))),
+            ),
             (json!({}), Err(TokenLifetimeError::NoExpiry)),
         ] {
             claims["sub"] = "system:serviceaccount:a:b".into();
             let text = encode_token("RS256", &claims, |_| Vec::new());
-            assert_eq!(ServiceAccountToken::parse(&text).unwrap().check_lifetime(at(1_000)), expected);
+            assert_eq!(
+                ServiceAccountToken::parse(&text)
+                    .unwrap()
+                    .check_lifetime(at(1_000)),
+                expected
+            );
         }
     }
 
     #[test]
     fn private_and_symmetric_keys_are_rejected() {
         for (text, expected) in [
-            ("-----BEGIN RSA PRIVATE KEY-----", ClusterKeysError::PrivateKey),
+            (
+                "-----BEGIN RSA PRIVATE KEY-----",
+                ClusterKeysError::PrivateKey,
+            ),
             (
                 r#"{"keys": [{"kty": "RSA", "n": "AQAB", "e": "AQAB", "d": "AQAB"}]}"#,
                 ClusterKeysError::PrivateKey,
             ),
-            (r#"{"keys": [{"kty": "oct", "k": "AQAB"}]}"#, ClusterKeysError::NoKeys),
+            (
+                r#"{"keys": [{"kty": "oct", "k": "AQAB"}]}"#,
+                ClusterKeysError::NoKeys,
+            ),
             ("jwks.json", ClusterKeysError::NoKeys),
         ] {
             assert_eq!(parse_cluster_keys(text).unwrap_err(), expected, "{text}");

@@ -21,7 +21,8 @@ use warren_core::{
     secret_policy::{
         PolicyError, SecretPolicy,
         sealed_secret_format::{
-            ENCAPSULATED_KEY_BYTES, MAX_SEALED_VALUE_LEN, SealedFormatError, SealedSecret, format_header,
+            ENCAPSULATED_KEY_BYTES, MAX_SEALED_VALUE_LEN, SealedFormatError, SealedSecret,
+            format_header,
         },
     },
 };
@@ -58,7 +59,10 @@ pub enum SiteKeyError {
     #[error(
         "the secret was encrypted for site key {sealed_for}, but the configured site key is {configured}"
     )]
-    WrongKey { sealed_for: String, configured: String },
+    WrongKey {
+        sealed_for: String,
+        configured: String,
+    },
     #[error(
         "the secret or its policy was modified, or it was encrypted for a different group or under a different name"
     )]
@@ -90,7 +94,10 @@ impl SiteKey {
 
     /// Generates a key and returns its 47-character text form.
     pub fn generate() -> Zeroizing<String> {
-        Zeroizing::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<KEY_BYTES>())))
+        Zeroizing::new(format!(
+            "{PREFIX}{}",
+            URL_SAFE_NO_PAD.encode(random::<KEY_BYTES>())
+        ))
     }
 
     /// Derives a key from any sufficiently long random text. Surrounding whitespace is ignored.
@@ -114,10 +121,18 @@ impl SiteKey {
             .and_then(|okm| okm.fill(&mut *bytes))
             .map_err(|_| SiteKeyError::EncryptionFailed)?;
         let key = agreement::PrivateKey::from_private_key(&agreement::X25519, &*bytes);
-        let public = key.map_err(|_| SiteKeyError::EncryptionFailed)?.compute_public_key();
-        let public = public.map_err(|_| SiteKeyError::EncryptionFailed)?.as_ref().try_into();
+        let public = key
+            .map_err(|_| SiteKeyError::EncryptionFailed)?
+            .compute_public_key();
+        let public = public
+            .map_err(|_| SiteKeyError::EncryptionFailed)?
+            .as_ref()
+            .try_into();
         let public = SitePublicKey(public.map_err(|_| SiteKeyError::EncryptionFailed)?);
-        Ok(Self { private: HpkePrivateKey::from(bytes.to_vec()), public })
+        Ok(Self {
+            private: HpkePrivateKey::from(bytes.to_vec()),
+            public,
+        })
     }
 
     pub fn public(&self) -> &SitePublicKey {
@@ -132,14 +147,22 @@ impl SiteKey {
     /// Proves that `agent` has this key: an Ed25519 public key that is derived from it, then a signature of the ID (RFC
     /// 8032). [`verify_site_key_proof`] checks the result.
     pub fn prove_possession(&self, agent: AgentId) -> Vec<u8> {
-        let Ok(pair) = Ed25519KeyPair::from_seed_unchecked(self.derive("warren proof 1").as_ref()) else {
+        let Ok(pair) = Ed25519KeyPair::from_seed_unchecked(self.derive("warren proof 1").as_ref())
+        else {
             return Vec::new();
         };
-        [pair.public_key().as_ref(), pair.sign(agent.to_string().as_bytes()).as_ref()].concat()
+        [
+            pair.public_key().as_ref(),
+            pair.sign(agent.to_string().as_bytes()).as_ref(),
+        ]
+        .concat()
     }
 
     fn derive(&self, purpose: &str) -> hmac::Tag {
-        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.private.secret_bytes()), purpose.as_bytes())
+        hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, self.private.secret_bytes()),
+            purpose.as_bytes(),
+        )
     }
 
     /// Decrypts the output of [`SitePublicKey::seal`] for the same `secret_path`.
@@ -148,14 +171,22 @@ impl SiteKey {
     ///
     /// Fails if `sealed` is malformed, was sealed for another key or path, or was modified.
     pub fn open(&self, secret_path: &str, sealed: &str) -> Result<OpenedSecret, SiteKeyError> {
-        let SealedSecret { fingerprint, policy, header, body } =
-            SealedSecret::parse(sealed).map_err(SiteKeyError::NotSealed)?;
+        let SealedSecret {
+            fingerprint,
+            policy,
+            header,
+            body,
+        } = SealedSecret::parse(sealed).map_err(SiteKeyError::NotSealed)?;
         let configured = self.public.fingerprint();
         if fingerprint != configured {
-            return Err(SiteKeyError::WrongKey { sealed_for: fingerprint.to_owned(), configured });
+            return Err(SiteKeyError::WrongKey {
+                sealed_for: fingerprint.to_owned(),
+                configured,
+            });
         }
-        let (key, ciphertext) =
-            body.split_at_checked(ENCAPSULATED_KEY_BYTES).ok_or(SiteKeyError::AuthenticationFailed)?;
+        let (key, ciphertext) = body
+            .split_at_checked(ENCAPSULATED_KEY_BYTES)
+            .ok_or(SiteKeyError::AuthenticationFailed)?;
         let key = EncapsulatedSecret(key.to_vec());
         let aad = associated_data(header, secret_path);
         let value = hpke_suite().open(&key, HPKE_INFO, &aad, ciphertext, &self.private);
@@ -186,20 +217,31 @@ impl SitePublicKey {
         let aad = associated_data(&header, secret_path);
         let sealed = hpke_suite().seal(HPKE_INFO, &aad, value, &HpkePublicKey(self.0.to_vec()));
         let (encapsulated_key, ciphertext) = sealed.map_err(|_| SiteKeyError::EncryptionFailed)?;
-        Ok(format!("{header}.{}", URL_SAFE_NO_PAD.encode([encapsulated_key.0, ciphertext].concat())))
+        Ok(format!(
+            "{header}.{}",
+            URL_SAFE_NO_PAD.encode([encapsulated_key.0, ciphertext].concat())
+        ))
     }
 
     /// The first 128 bits of the key's SHA-256 digest, as eight groups of four hexadecimal digits.
     pub fn fingerprint(&self) -> String {
         let digest = digest::digest(&digest::SHA256, &self.0);
-        digest.as_ref().chunks(2).take(8).map(hex::encode).collect::<Vec<_>>().join("-")
+        digest
+            .as_ref()
+            .chunks(2)
+            .take(8)
+            .map(hex::encode)
+            .collect::<Vec<_>>()
+            .join("-")
     }
 }
 
 /// Checks the output of [`SiteKey::prove_possession`]. Returns a text that is the same for all agents with that site key.
 pub fn verify_site_key_proof(proof: &[u8], agent: AgentId) -> Option<String> {
     let (key, signature) = proof.split_at_checked(KEY_BYTES)?;
-    UnparsedPublicKey::new(&ED25519, key).verify(agent.to_string().as_bytes(), signature).ok()?;
+    UnparsedPublicKey::new(&ED25519, key)
+        .verify(agent.to_string().as_bytes(), signature)
+        .ok()?;
     Some(hex::encode(key))
 }
 
@@ -222,13 +264,17 @@ impl Eq for SiteKey {}
 
 impl fmt::Debug for SiteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SiteKey").field(&self.public.fingerprint()).finish()
+        f.debug_tuple("SiteKey")
+            .field(&self.public.fingerprint())
+            .finish()
     }
 }
 
 impl fmt::Debug for OpenedSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OpenedSecret").field("policy", &self.policy).finish_non_exhaustive()
+        f.debug_struct("OpenedSecret")
+            .field("policy", &self.policy)
+            .finish_non_exhaustive()
     }
 }
 
@@ -242,9 +288,17 @@ impl FromStr for SitePublicKey {
     type Err = SiteKeyError;
 
     fn from_str(text: &str) -> Result<Self, SiteKeyError> {
-        let body = text.trim().strip_prefix(PUBLIC_PREFIX).ok_or(SiteKeyError::InvalidPublicKey)?;
-        let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| SiteKeyError::InvalidPublicKey)?;
-        bytes.try_into().map(Self).map_err(|_| SiteKeyError::InvalidPublicKey)
+        let body = text
+            .trim()
+            .strip_prefix(PUBLIC_PREFIX)
+            .ok_or(SiteKeyError::InvalidPublicKey)?;
+        let bytes = URL_SAFE_NO_PAD
+            .decode(body)
+            .map_err(|_| SiteKeyError::InvalidPublicKey)?;
+        bytes
+            .try_into()
+            .map(Self)
+            .map_err(|_| SiteKeyError::InvalidPublicKey)
     }
 }
 
@@ -253,7 +307,8 @@ mod tests {
     use super::*;
 
     fn policy(server: &str) -> SecretPolicy {
-        SecretPolicy::from_json(format!(r#"{{"for":["{server}"],"use":["database"]}}"#).as_bytes()).unwrap()
+        SecretPolicy::from_json(format!(r#"{{"for":["{server}"],"use":["database"]}}"#).as_bytes())
+            .unwrap()
     }
 
     fn new_key() -> SiteKey {
@@ -264,11 +319,15 @@ mod tests {
     fn proof_identifies_the_key_and_is_valid_for_one_agent() {
         let [site, other] = [(); 2].map(|()| SiteKey::from_text(&SiteKey::generate()).unwrap());
         let [first, second] = [1, 2].map(AgentId::from_random);
-        let proven =
-            |key: &SiteKey, agent| verify_site_key_proof(&key.prove_possession(agent), agent).unwrap();
+        let proven = |key: &SiteKey, agent| {
+            verify_site_key_proof(&key.prove_possession(agent), agent).unwrap()
+        };
         assert_eq!(proven(&site, first), proven(&site, second));
         assert_ne!(proven(&site, first), proven(&other, first));
-        assert_eq!(verify_site_key_proof(&site.prove_possession(first), second), None);
+        assert_eq!(
+            verify_site_key_proof(&site.prove_possession(first), second),
+            None
+        );
         assert_eq!(verify_site_key_proof(b"", first), None);
     }
 
@@ -278,26 +337,52 @@ mod tests {
         let policy = policy("db.corp:5432");
         let public: SitePublicKey = site.public().to_string().parse().unwrap();
         let sealed = public.seal("site-1/db", b"hunter2", &policy).unwrap();
-        assert_ne!(sealed, public.seal("site-1/db", b"hunter2", &policy).unwrap());
+        assert_ne!(
+            sealed,
+            public.seal("site-1/db", b"hunter2", &policy).unwrap()
+        );
         let opened = site.open("site-1/db", &sealed).unwrap();
-        assert_eq!((opened.value.as_slice(), &opened.policy), (&b"hunter2"[..], &policy));
+        assert_eq!(
+            (opened.value.as_slice(), &opened.policy),
+            (&b"hunter2"[..], &policy)
+        );
         assert!(!format!("{opened:?}").contains("value"));
-        assert_eq!(site.open("site-1/other", &sealed), Err(SiteKeyError::AuthenticationFailed));
-        assert!(matches!(new_key().open("site-1/db", &sealed), Err(SiteKeyError::WrongKey { .. })));
+        assert_eq!(
+            site.open("site-1/other", &sealed),
+            Err(SiteKeyError::AuthenticationFailed)
+        );
+        assert!(matches!(
+            new_key().open("site-1/db", &sealed),
+            Err(SiteKeyError::WrongKey { .. })
+        ));
     }
 
     #[test]
     fn specification_test_vectors_pass() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/sealed-secrets.md");
+        let page = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/sealed-secrets.md"
+        );
         let page = std::fs::read_to_string(page).unwrap();
-        let block = page.split_once("```json").unwrap().1.split_once("```").unwrap().0;
+        let block = page
+            .split_once("```json")
+            .unwrap()
+            .1
+            .split_once("```")
+            .unwrap()
+            .0;
         let vectors: serde_json::Value = serde_json::from_str(block).unwrap();
-        let text = |vector: &serde_json::Value, field: &str| vector[field].as_str().unwrap().to_owned();
-        let secret_path =
-            |vector: &serde_json::Value| format!("{}/{}", text(&vectors, "group_id"), text(vector, "name"));
+        let text =
+            |vector: &serde_json::Value, field: &str| vector[field].as_str().unwrap().to_owned();
+        let secret_path = |vector: &serde_json::Value| {
+            format!("{}/{}", text(&vectors, "group_id"), text(vector, "name"))
+        };
 
         let key = SiteKey::from_text(&text(&vectors, "site_key")).unwrap();
-        assert_eq!(hex::encode(key.private.secret_bytes()), text(&vectors, "private_key"));
+        assert_eq!(
+            hex::encode(key.private.secret_bytes()),
+            text(&vectors, "private_key")
+        );
         assert_eq!(key.public().to_string(), text(&vectors, "public_key"));
         assert_eq!(key.public().fingerprint(), text(&vectors, "fingerprint"));
         let [valid, invalid] = ["valid", "invalid"].map(|list| vectors[list].as_array().unwrap());
@@ -306,56 +391,99 @@ mod tests {
             let sealed = text(vector, "sealed");
             let opened = key.open(&secret_path(vector), &sealed).unwrap();
             assert_eq!(opened.value.as_slice(), text(vector, "value").as_bytes());
-            assert_eq!(Ok(opened.policy), SecretPolicy::from_json(text(vector, "policy").as_bytes()));
+            assert_eq!(
+                Ok(opened.policy),
+                SecretPolicy::from_json(text(vector, "policy").as_bytes())
+            );
             let header = SealedSecret::parse(&sealed).unwrap().header;
-            assert_eq!(associated_data(header, &secret_path(vector)), text(vector, "aad").into_bytes());
+            assert_eq!(
+                associated_data(header, &secret_path(vector)),
+                text(vector, "aad").into_bytes()
+            );
         }
         for vector in invalid {
-            assert!(key.open(&secret_path(vector), &text(vector, "sealed")).is_err(), "{}", vector["reason"]);
+            assert!(
+                key.open(&secret_path(vector), &text(vector, "sealed"))
+                    .is_err(),
+                "{}",
+                vector["reason"]
+            );
         }
     }
 
     #[test]
     fn policy_cannot_be_replaced() {
         let site = new_key();
-        let sealed = site.public().seal("site-1/db", b"hunter2", &policy("db.corp:5432")).unwrap();
-        let header = format_header(&site.public().fingerprint(), &policy("evil.corp:5432")).unwrap();
+        let sealed = site
+            .public()
+            .seal("site-1/db", b"hunter2", &policy("db.corp:5432"))
+            .unwrap();
+        let header =
+            format_header(&site.public().fingerprint(), &policy("evil.corp:5432")).unwrap();
         let forged = format!("{header}.{}", sealed.rsplit_once('.').unwrap().1);
-        assert_eq!(site.open("site-1/db", &forged), Err(SiteKeyError::AuthenticationFailed));
+        assert_eq!(
+            site.open("site-1/db", &forged),
+            Err(SiteKeyError::AuthenticationFailed)
+        );
     }
 
     #[test]
     fn every_character_is_authenticated() {
         let site = new_key();
-        let sealed = site.public().seal("site-1/db", b"hunter2", &policy("db.corp:5432")).unwrap();
+        let sealed = site
+            .public()
+            .seal("site-1/db", b"hunter2", &policy("db.corp:5432"))
+            .unwrap();
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed.replace_range(at..=at, if &sealed[at..=at] == "a" { "b" } else { "a" });
             assert!(site.open("site-1/db", &changed).is_err(), "changed at {at}");
-            assert!(site.open("site-1/db", &sealed[..at]).is_err(), "cut at {at}");
+            assert!(
+                site.open("site-1/db", &sealed[..at]).is_err(),
+                "cut at {at}"
+            );
         }
     }
 
     #[test]
     fn sealing_needs_a_valid_policy_and_a_bounded_value() {
         let site = new_key();
-        let seal =
-            |bytes: usize, policy: &SecretPolicy| site.public().seal("site-1/db", &vec![1; bytes], policy);
+        let seal = |bytes: usize, policy: &SecretPolicy| {
+            site.public().seal("site-1/db", &vec![1; bytes], policy)
+        };
         let valid = policy("db.corp:5432");
-        assert_eq!(seal(1, &SecretPolicy::default()), Err(SiteKeyError::Policy(PolicyError::NoServers)));
+        assert_eq!(
+            seal(1, &SecretPolicy::default()),
+            Err(SiteKeyError::Policy(PolicyError::NoServers))
+        );
         assert_eq!(seal(0, &valid), Err(SiteKeyError::ValueLength));
-        assert_eq!(seal(MAX_SEALED_VALUE_LEN + 1, &valid), Err(SiteKeyError::ValueLength));
-        assert!(site.open("site-1/db", &seal(MAX_SEALED_VALUE_LEN, &valid).unwrap()).is_ok());
+        assert_eq!(
+            seal(MAX_SEALED_VALUE_LEN + 1, &valid),
+            Err(SiteKeyError::ValueLength)
+        );
+        assert!(
+            site.open("site-1/db", &seal(MAX_SEALED_VALUE_LEN, &valid).unwrap())
+                .is_ok()
+        );
     }
 
     #[test]
     fn key_derivation_is_deterministic() {
         let text = "0123456789abcdef0123456789abcdef";
         let key = SiteKey::from_text(text).unwrap();
-        assert_eq!(key.public(), SiteKey::from_text(&format!(" {text}\n")).unwrap().public());
+        assert_eq!(
+            key.public(),
+            SiteKey::from_text(&format!(" {text}\n")).unwrap().public()
+        );
         assert_eq!(key.public().fingerprint().len(), 39);
-        assert_eq!(SiteKey::from_text("short").unwrap_err(), SiteKeyError::ShortKey { length: 5 });
-        assert_eq!(SiteKey::from_text(&key.public().to_string()).unwrap_err(), SiteKeyError::NotPrivate);
+        assert_eq!(
+            SiteKey::from_text("short").unwrap_err(),
+            SiteKeyError::ShortKey { length: 5 }
+        );
+        assert_eq!(
+            SiteKey::from_text(&key.public().to_string()).unwrap_err(),
+            SiteKeyError::NotPrivate
+        );
         assert!("wsk_AAAA".parse::<SitePublicKey>().is_err());
         assert!(!format!("{key:?}").contains(text));
     }

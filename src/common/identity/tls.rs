@@ -43,23 +43,35 @@ pub use trust_store::TrustStore;
 #[derive(Debug, Error)]
 pub enum TlsError {
     #[error("failed to parse CA certificates as PEM")]
-    InvalidRootsPem { source: rustls_pki_types::pem::Error },
+    InvalidRootsPem {
+        source: rustls_pki_types::pem::Error,
+    },
     #[error("the CA certificate is malformed")]
     RootMalformed { source: rustls::Error },
     #[error("no CA certificates found; expected at least one in PEM format")]
     NoRoots,
-    #[error("no system CA certificates found ({problems}); install them or specify a CA certificate file")]
+    #[error(
+        "no system CA certificates found ({problems}); install them or specify a CA certificate file"
+    )]
     NoNativeRoots { problems: String },
     #[error("failed to parse the certificate as PEM")]
-    InvalidCertificatePem { source: rustls_pki_types::pem::Error },
+    InvalidCertificatePem {
+        source: rustls_pki_types::pem::Error,
+    },
     #[error("no certificate found in the certificate file")]
     NoCertificate,
     #[error("failed to parse the private key as PEM")]
-    InvalidKeyPem { source: rustls_pki_types::pem::Error },
-    #[error("the private key does not match the certificate, or the key type is not supported by TLS 1.3")]
+    InvalidKeyPem {
+        source: rustls_pki_types::pem::Error,
+    },
+    #[error(
+        "the private key does not match the certificate, or the key type is not supported by TLS 1.3"
+    )]
     KeyMismatch { source: rustls::Error },
     #[error("failed to build the certificate verifier")]
-    Verifier { source: rustls::server::VerifierBuilderError },
+    Verifier {
+        source: rustls::server::VerifierBuilderError,
+    },
     #[error("TLS 1.3 is not available")]
     Version { source: rustls::Error },
 }
@@ -73,7 +85,11 @@ pub fn gateway_server_config(
     agents: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    mtls_server_config(Arc::new(certificates.into()), trust_store::ClientVerifier::optional(agents), alpn)
+    mtls_server_config(
+        Arc::new(certificates.into()),
+        trust_store::ClientVerifier::optional(agents),
+        alpn,
+    )
 }
 
 /// Builds the configuration for callers' connections, such as database logins. It requests no client
@@ -97,7 +113,9 @@ pub fn tls12_only_config(server: &ServerConfig) -> Arc<ServerConfig> {
         // The provider has no TLS 1.2 cipher suite, so a TLS 1.2 client cannot connect anyway.
         return Arc::new(without_resumption(server.clone(), &[]));
     };
-    let config = builder.with_no_client_auth().with_cert_resolver(server.cert_resolver.clone());
+    let config = builder
+        .with_no_client_auth()
+        .with_cert_resolver(server.cert_resolver.clone());
     Arc::new(without_resumption(config, &[]))
 }
 
@@ -122,7 +140,11 @@ pub fn peer_server_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    mtls_server_config(key, trust_store::ClientVerifier::group_members(roots, group), alpn)
+    mtls_server_config(
+        key,
+        trust_store::ClientVerifier::group_members(roots, group),
+        alpn,
+    )
 }
 
 /// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
@@ -142,7 +164,11 @@ pub fn peer_client_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(trust_store::ServerVerifier::new(roots, Some(group)), Some(key), alpn)
+    client_config(
+        trust_store::ServerVerifier::new(roots, Some(group)),
+        Some(key),
+        alpn,
+    )
 }
 
 /// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
@@ -152,7 +178,11 @@ pub fn peer_gateway_client_config(
     roots: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(trust_store::ServerVerifier::new(roots, None), Some(key), alpn)
+    client_config(
+        trust_store::ServerVerifier::new(roots, None),
+        Some(key),
+        alpn,
+    )
 }
 
 /// Returns the roots that may sign a gateway's certificate.
@@ -189,7 +219,9 @@ pub fn gateway_roots(
 pub fn check_ca_file(path: &str) -> Result<(), String> {
     let pem = std::fs::read(path).and_then(warren_core::settings::text_file::decode);
     let pem = pem.map_err(|error| format!("failed to read `{path}`: {error}"))?;
-    roots_from_pem(&pem).map(drop).map_err(|error| format!("invalid CA certificate `{path}`: {error}"))
+    roots_from_pem(&pem)
+        .map(drop)
+        .map_err(|error| format!("invalid CA certificate `{path}`: {error}"))
 }
 
 /// Parses every certificate in `pem` as a root.
@@ -201,9 +233,15 @@ pub fn roots_from_pem(pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         let root = root.map_err(|source| TlsError::InvalidRootsPem { source })?;
-        roots.add(root).map_err(|source| TlsError::RootMalformed { source })?;
+        roots
+            .add(root)
+            .map_err(|source| TlsError::RootMalformed { source })?;
     }
-    if roots.is_empty() { Err(TlsError::NoRoots) } else { Ok(roots) }
+    if roots.is_empty() {
+        Err(TlsError::NoRoots)
+    } else {
+        Ok(roots)
+    }
 }
 
 /// Loads the operating system's trusted roots. Blocks on file I/O for some milliseconds.
@@ -217,7 +255,12 @@ pub fn native_roots() -> Result<RootCertStore, TlsError> {
     // Skip the roots that webpki cannot parse.
     roots.add_parsable_certificates(loaded.certs);
     if roots.is_empty() {
-        let problems = loaded.errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        let problems = loaded
+            .errors
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join("; ");
         return Err(TlsError::NoNativeRoots { problems });
     }
     Ok(roots)
@@ -228,7 +271,9 @@ pub fn native_roots() -> Result<RootCertStore, TlsError> {
 /// Covers both local verification errors and alerts from the peer. A TLS 1.3 client receives an alert about
 /// its own certificate only on its first read.
 pub fn failure_reason(error: &io::Error) -> &'static str {
-    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let tls = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
         Some(rustls::Error::InvalidCertificate(error)) => certificate_error_reason(error),
         Some(rustls::Error::AlertReceived(alert)) => alert_reason(*alert),
@@ -243,14 +288,17 @@ pub fn failure_reason(error: &io::Error) -> &'static str {
 fn certificate_error_reason(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "cert_expired",
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "cert_not_yet_valid",
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "cert_not_yet_valid"
+        }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => "unknown_issuer",
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             "hostname_mismatch"
         }
-        CertificateError::Other(other) => {
-            other.0.downcast_ref::<IdentityError>().map_or("bad_certificate", IdentityError::reason)
-        }
+        CertificateError::Other(other) => other
+            .0
+            .downcast_ref::<IdentityError>()
+            .map_or("bad_certificate", IdentityError::reason),
         _ => "bad_certificate",
     }
 }
@@ -312,12 +360,16 @@ fn client_config(
 /// AES-256.
 fn crypto_provider() -> Arc<CryptoProvider> {
     let mut crypto_provider = aws_lc_rs::default_provider();
-    crypto_provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    crypto_provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(crypto_provider)
 }
 
 fn alpn_protocols(alpn: &[&str]) -> Vec<Vec<u8>> {
-    alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect()
+    alpn.iter()
+        .map(|protocol| protocol.as_bytes().to_vec())
+        .collect()
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ const MAX_ADDRESSES: usize = 16;
 static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
 
 /// A connection attempt.
-pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = Result<Transport, DialError>> + Send + 'a>>;
+pub type ConnectFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Transport, DialError>> + Send + 'a>>;
 
 /// Opens connections, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
 pub trait Connector: std::fmt::Debug + Send + Sync {
@@ -56,7 +57,10 @@ impl Connector for Direct {
         Box::pin(async move {
             let addresses = resolve_with_timeout(host, port).await?;
             let connected = timeout(CONNECT_TIMEOUT, connect_any(host, port, addresses)).await;
-            let timed_out = |_| DialError::Timeout { step: "connecting", after: CONNECT_TIMEOUT };
+            let timed_out = |_| DialError::Timeout {
+                step: "connecting",
+                after: CONNECT_TIMEOUT,
+            };
             connected.map_err(timed_out)?.map(Transport::Tcp)
         })
     }
@@ -72,15 +76,35 @@ pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 async fn resolve_with_timeout(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
-    let timed_out = |_| DialError::Timeout { step: "DNS lookup", after: DNS_TIMEOUT };
-    let resolved = timeout(DNS_TIMEOUT, resolve_host(host)).await.map_err(timed_out)?;
-    let resolved = resolved.map_err(|source| DialError::Dns { host: host.to_owned(), source })?;
-    Ok(resolved.into_iter().take(MAX_ADDRESSES).map(|ip| SocketAddr::new(ip, port)).collect())
+    let timed_out = |_| DialError::Timeout {
+        step: "DNS lookup",
+        after: DNS_TIMEOUT,
+    };
+    let resolved = timeout(DNS_TIMEOUT, resolve_host(host))
+        .await
+        .map_err(timed_out)?;
+    let resolved = resolved.map_err(|source| DialError::Dns {
+        host: host.to_owned(),
+        source,
+    })?;
+    Ok(resolved
+        .into_iter()
+        .take(MAX_ADDRESSES)
+        .map(|ip| SocketAddr::new(ip, port))
+        .collect())
 }
 
-async fn connect_any(host: &str, port: u16, addresses: Vec<SocketAddr>) -> Result<TcpStream, DialError> {
+async fn connect_any(
+    host: &str,
+    port: u16,
+    addresses: Vec<SocketAddr>,
+) -> Result<TcpStream, DialError> {
     // Errors name the IP address if there is only one, and the host otherwise.
-    let address = if let [only] = *addresses { only.to_string() } else { format!("{host}:{port}") };
+    let address = if let [only] = *addresses {
+        only.to_string()
+    } else {
+        format!("{host}:{port}")
+    };
     connect_first(happy_eyeballs::interleave_families(addresses))
         .await
         .map_err(|source| DialError::from_connect_error(address, source))

@@ -26,8 +26,15 @@ impl ReadinessProbes {
     /// Returns how long to keep accepting connections after readiness has started to fail: nothing without a
     /// recent probe, and otherwise `configured`, but at most half of `drain_timeout`, of which it is a part.
     pub fn shutdown_delay(&self, configured: Duration, drain_timeout: Duration) -> Duration {
-        let is_probed = self.0.lock().is_some_and(|at| at.elapsed() < READINESS_PROBE_MAX_AGE);
-        if is_probed { configured.min(drain_timeout / 2) } else { Duration::ZERO }
+        let is_probed = self
+            .0
+            .lock()
+            .is_some_and(|at| at.elapsed() < READINESS_PROBE_MAX_AGE);
+        if is_probed {
+            configured.min(drain_timeout / 2)
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
@@ -73,8 +80,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn shutdown_is_delayed_only_after_a_recent_probe() {
         let probes = ReadinessProbes::default();
-        let delay_s =
-            |drain_s| probes.shutdown_delay(Duration::from_secs(10), Duration::from_secs(drain_s)).as_secs();
+        let delay_s = |drain_s| {
+            probes
+                .shutdown_delay(Duration::from_secs(10), Duration::from_secs(drain_s))
+                .as_secs()
+        };
         assert_eq!(delay_s(30), 0);
         probes.record_success();
         assert_eq!([30, 8, 0].map(delay_s), [10, 4, 0]);
@@ -96,8 +106,12 @@ mod tests {
             let started = Instant::now();
             let now = || started.elapsed().as_millis();
             let timeout = Duration::from_secs(30);
-            let left =
-                serve_until_replaceable(timeout, || ready(now() >= successor_at), || now() >= idle_at).await;
+            let left = serve_until_replaceable(
+                timeout,
+                || ready(now() >= successor_at),
+                || now() >= idle_at,
+            )
+            .await;
             assert_eq!((now(), left.as_millis()), (wait, drain));
         }
     }

@@ -51,9 +51,16 @@ impl Generation {
     /// Returns the first generation of a process that keeps no history of its starts. `random` must be uniformly
     /// distributed.
     pub fn first(now: SystemTime, random: u64) -> Self {
-        let now_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let instance = AgentInstance::after(None, u64::try_from(now_ms).unwrap_or_default(), random);
-        Self { boot_id: instance.boot_id, number: 0 }
+        let now_ms = now
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
+        let instance =
+            AgentInstance::after(None, u64::try_from(now_ms).unwrap_or_default(), random);
+        Self {
+            boot_id: instance.boot_id,
+            number: 0,
+        }
     }
 }
 
@@ -62,7 +69,10 @@ impl ReleasedState {
     /// handover is complete, so this leaves a gap of at least a million.
     pub fn after_session(last: u64) -> Self {
         const GAP: u64 = 1_000_000;
-        Self { first_session_number: last.next_multiple_of(GAP) + GAP, ..Self::default() }
+        Self {
+            first_session_number: last.next_multiple_of(GAP) + GAP,
+            ..Self::default()
+        }
     }
 }
 

@@ -34,7 +34,8 @@ use proxy_auth_backoff::{ProxyBackoff, ProxyRoute};
 const ALPN: Option<&str> = Some("http/1.1");
 /// The text of reqwest's errors for HTTP 407 and for a failed SOCKS5 login. They are matched by text because
 /// their types are not public.
-const PROXY_REJECTION_MESSAGES: [&str; 2] = ["proxy authorization required", "credentials not accepted"];
+const PROXY_REJECTION_MESSAGES: [&str; 2] =
+    ["proxy authorization required", "credentials not accepted"];
 
 /// The process-wide backoff for proxies that have rejected their credentials.
 static PROXY_BACKOFF: ProxyBackoff = ProxyBackoff::new();
@@ -69,15 +70,27 @@ pub enum HttpError {
     #[error("no usable CA certificates: expected one or more PEM-encoded certificates")]
     NoRoots,
     #[error("{variable}: {cause}")]
-    ProxyUrl { variable: &'static str, cause: ProxyUrlError },
+    ProxyUrl {
+        variable: &'static str,
+        cause: ProxyUrlError,
+    },
     #[error("proxy {proxy} {failure}")]
-    ProxyCredentials { proxy: String, failure: ProxyFailure },
-    #[error("authentication with proxy {proxy} failed; requests to {server} are paused for up to 5 minutes")]
+    ProxyCredentials {
+        proxy: String,
+        failure: ProxyFailure,
+    },
+    #[error(
+        "authentication with proxy {proxy} failed; requests to {server} are paused for up to 5 minutes"
+    )]
     ProxyAuth { server: String, proxy: String },
     #[error("failed to connect to {server}: {cause}")]
     Connect { server: String, cause: String },
     #[error("failed to connect to {server} through proxy {proxy}: {cause}")]
-    ConnectViaProxy { server: String, proxy: String, cause: String },
+    ConnectViaProxy {
+        server: String,
+        proxy: String,
+        cause: String,
+    },
     #[error("TLS handshake with {server} failed: {failure}")]
     Tls { server: String, failure: TlsFailure },
     #[error("request to {server} failed: {cause}")]
@@ -134,9 +147,12 @@ async fn send_with_backoff(
     let request: Request<Vec<u8>> = head.body(body).map_err(|_| HttpError::InvalidRequest)?;
     let request = reqwest::Request::try_from(request).map_err(|_| HttpError::InvalidRequest)?;
     let url = request.url();
-    let (Some(host), Some(port), "", None) =
-        (url.host_str(), url.port_or_known_default(), url.username(), url.password())
-    else {
+    let (Some(host), Some(port), "", None) = (
+        url.host_str(),
+        url.port_or_known_default(),
+        url.username(),
+        url.password(),
+    ) else {
         return Err(HttpError::InvalidRequest);
     };
     let server = format!("{host}:{port}");
@@ -147,26 +163,37 @@ async fn send_with_backoff(
         .user_agent(concat!("warren/", env!("CARGO_PKG_VERSION")))
         .no_proxy();
     if let Some(pinned) = pinned {
-        if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|literal| !pinned.contains(&literal)) {
+        if host
+            .trim_matches(['[', ']'])
+            .parse::<IpAddr>()
+            .is_ok_and(|literal| !pinned.contains(&literal))
+        {
             return Err(HttpError::InvalidRequest);
         }
         let addresses: Vec<_> = pinned.iter().map(|ip| SocketAddr::new(*ip, port)).collect();
         client = client.resolve_to_addrs(host, &addresses);
     }
-    let Some(proxy) = proxy.for_url(url)? else { return execute(client, request, server, None).await };
+    let Some(proxy) = proxy.for_url(url)? else {
+        return execute(client, request, server, None).await;
+    };
     let host = host.trim_matches(['[', ']']).to_owned();
     let proxy_url = proxy.url_with_credentials().await;
-    let proxy_url = proxy_url
-        .map_err(|ProxyError { proxy, failure, .. }| HttpError::ProxyCredentials { proxy, failure })?;
+    let proxy_url =
+        proxy_url.map_err(
+            |ProxyError { proxy, failure, .. }| HttpError::ProxyCredentials { proxy, failure },
+        )?;
     let route = ProxyRoute::new(&server, &proxy_url);
-    let client = client.proxy(reqwest::Proxy::all(proxy_url).map_err(|_| HttpError::InvalidRequest)?);
+    let client =
+        client.proxy(reqwest::Proxy::all(proxy_url).map_err(|_| HttpError::InvalidRequest)?);
     if PROXY_BACKOFF.admit(&route, Instant::now()) {
         let result = execute(client, request, server.clone(), Some(&proxy)).await;
         let is_rejected = match &result {
             // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable server. Only a
             // handshake of our own can tell the two apart.
             Err(HttpError::ConnectViaProxy { cause, .. }) => {
-                PROXY_REJECTION_MESSAGES.iter().any(|message| cause.contains(*message))
+                PROXY_REJECTION_MESSAGES
+                    .iter()
+                    .any(|message| cause.contains(*message))
                     || proxy.rejects_credentials(&host, port).await
             }
             _ => false,
@@ -177,7 +204,10 @@ async fn send_with_backoff(
         }
         PROXY_BACKOFF.record_rejection(route, Instant::now());
     }
-    Err(HttpError::ProxyAuth { server, proxy: proxy.to_string() })
+    Err(HttpError::ProxyAuth {
+        server,
+        proxy: proxy.to_string(),
+    })
 }
 
 async fn execute(
@@ -214,8 +244,15 @@ impl HttpResponse {
         loop {
             match self.inner.chunk().await {
                 Ok(None) => return Ok(body),
-                Ok(Some(chunk)) if body.len() + chunk.len() <= limit => body.extend_from_slice(&chunk),
-                Ok(Some(_)) => return Err(HttpError::BodyTooLarge { server: self.server, limit }),
+                Ok(Some(chunk)) if body.len() + chunk.len() <= limit => {
+                    body.extend_from_slice(&chunk)
+                }
+                Ok(Some(_)) => {
+                    return Err(HttpError::BodyTooLarge {
+                        server: self.server,
+                        limit,
+                    });
+                }
                 Err(error) => return Err(HttpError::classify(error, self.server, None)),
             }
         }
@@ -231,22 +268,25 @@ impl std::fmt::Debug for HttpResponse {
 
 impl ServerTrust<'_> {
     async fn client_config(self, url: &Url) -> Result<ClientConfig, HttpError> {
-        let verification =
-            match self {
-                Self::Custom(config) => return Ok(Arc::unwrap_or_clone(config)),
-                // reqwest needs a configuration even for plain HTTP. No certificate matches this pin.
-                Self::CaFile(_) if url.scheme() != "https" => CertVerification::Pin([0; 32]),
-                Self::CaFile(None) => {
-                    return tls::client_config_with_current_roots(ALPN).await.map_err(|_| HttpError::NoRoots);
-                }
-                Self::CaFile(Some(path)) => {
-                    let pem = tokio::fs::read(path).await.and_then(warren_core::settings::text_file::decode);
-                    CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
-                        path: path.to_owned(),
-                        cause: error.to_string(),
-                    })?)
-                }
-            };
+        let verification = match self {
+            Self::Custom(config) => return Ok(Arc::unwrap_or_clone(config)),
+            // reqwest needs a configuration even for plain HTTP. No certificate matches this pin.
+            Self::CaFile(_) if url.scheme() != "https" => CertVerification::Pin([0; 32]),
+            Self::CaFile(None) => {
+                return tls::client_config_with_current_roots(ALPN)
+                    .await
+                    .map_err(|_| HttpError::NoRoots);
+            }
+            Self::CaFile(Some(path)) => {
+                let pem = tokio::fs::read(path)
+                    .await
+                    .and_then(warren_core::settings::text_file::decode);
+                CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
+                    path: path.to_owned(),
+                    cause: error.to_string(),
+                })?)
+            }
+        };
         tls::client_config(&verification, ALPN).map_err(|_| HttpError::NoRoots)
     }
 }
@@ -263,8 +303,12 @@ impl ProxySelection<'_> {
             Self::Direct => Ok(None),
             Self::Configured(via) => Ok(via.proxy_for(host, port).cloned()),
             Self::Environment => {
-                let Some((variable, url)) = proxy_env::proxy_url_for(host, port) else { return Ok(None) };
-                url.parse().map(Some).map_err(|cause| HttpError::ProxyUrl { variable, cause })
+                let Some((variable, url)) = proxy_env::proxy_url_for(host, port) else {
+                    return Ok(None);
+                };
+                url.parse()
+                    .map(Some)
+                    .map_err(|cause| HttpError::ProxyUrl { variable, cause })
             }
         }
     }
@@ -289,7 +333,11 @@ impl HttpError {
         match (error.is_connect(), TlsFailure::find(&error), proxy) {
             (false, ..) => Self::Request { server, cause },
             (true, Some(failure), _) => Self::Tls { server, failure },
-            (true, None, Some(proxy)) => Self::ConnectViaProxy { server, proxy: proxy.to_string(), cause },
+            (true, None, Some(proxy)) => Self::ConnectViaProxy {
+                server,
+                proxy: proxy.to_string(),
+                cause,
+            },
             (true, None, None) => Self::Connect { server, cause },
         }
     }
@@ -297,5 +345,7 @@ impl HttpError {
 
 fn is_loopback(host: &str) -> bool {
     host.trim_end_matches('.').rsplit('.').next() == Some("localhost")
-        || host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical().is_loopback())
+        || host
+            .parse::<IpAddr>()
+            .is_ok_and(|address| address.to_canonical().is_loopback())
 }

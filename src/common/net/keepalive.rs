@@ -12,12 +12,19 @@ use socket2::TcpKeepalive;
 pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
     // Firewalls drop connections that are idle for a few minutes.
     let interval = (dead_peer_timeout / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));
-    let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval);
+    let keepalive = TcpKeepalive::new()
+        .with_time(interval)
+        .with_interval(interval);
     // Windows sends ten probes, and older versions do not allow changing that.
     #[cfg(not(windows))]
     let keepalive = {
         let probes = dead_peer_timeout.as_secs() / interval.as_secs();
-        keepalive.with_retries(u32::try_from(probes).unwrap_or(u32::MAX).saturating_sub(1).max(1))
+        keepalive.with_retries(
+            u32::try_from(probes)
+                .unwrap_or(u32::MAX)
+                .saturating_sub(1)
+                .max(1),
+        )
     };
     keepalive
 }
@@ -33,9 +40,15 @@ mod tests {
     fn keepalive_probes_add_up_to_dead_peer_timeout() {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         for dead_peer_timeout in [30, 15 * 60, 2 * 3_600].map(Duration::from_secs) {
-            socket.set_tcp_keepalive(&keepalive(dead_peer_timeout)).unwrap();
-            let probing = socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
-            assert_eq!(socket.tcp_keepalive_time().unwrap() + probing, dead_peer_timeout);
+            socket
+                .set_tcp_keepalive(&keepalive(dead_peer_timeout))
+                .unwrap();
+            let probing =
+                socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
+            assert_eq!(
+                socket.tcp_keepalive_time().unwrap() + probing,
+                dead_peer_timeout
+            );
         }
     }
 }

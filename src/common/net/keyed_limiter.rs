@@ -83,7 +83,10 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
         }
         counts.in_use += 1;
         counts.by_key.entry(key.clone()).or_default().count += 1;
-        Ok(Permit { limiter: self.clone(), key })
+        Ok(Permit {
+            limiter: self.clone(),
+            key,
+        })
     }
 
     /// Waits for one of a resource's `limit` session slots. Slots are counted even without a limit, so that a new
@@ -111,11 +114,22 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
                 released = self.subscribe(key);
             }
         };
-        timeout(SLOT_TIMEOUT, acquire).await.map_err(|_| SlotsFullError(limit))
+        timeout(SLOT_TIMEOUT, acquire)
+            .await
+            .map_err(|_| SlotsFullError(limit))
     }
 
     fn subscribe(&self, key: &K) -> Option<OwnedNotified> {
-        Some(self.0.lock().by_key.get_mut(key)?.released.get_or_insert_default().clone().notified_owned())
+        Some(
+            self.0
+                .lock()
+                .by_key
+                .get_mut(key)?
+                .released
+                .get_or_insert_default()
+                .clone()
+                .notified_owned(),
+        )
     }
 
     /// The number of permits held by all keys together.
@@ -179,7 +193,8 @@ mod tests {
     #[test]
     fn per_key_limit_does_not_affect_other_keys() {
         let limiter = KeyedLimiter::default();
-        let mut held: Vec<_> = std::iter::from_fn(|| limiter.try_acquire_up_to(1, 8).ok()).collect();
+        let mut held: Vec<_> =
+            std::iter::from_fn(|| limiter.try_acquire_up_to(1, 8).ok()).collect();
         assert_eq!((held.len(), limiter.in_use()), (8, 8));
         assert!(limiter.try_acquire_up_to(2, 8).is_ok());
         held.pop();
@@ -199,8 +214,11 @@ mod tests {
             tokio::time::sleep(SLOT_TIMEOUT / 2).await;
             drop(open);
         };
-        let (first, second, ()) =
-            tokio::join!(limiter.acquire_slot(&"plc", one), limiter.acquire_slot(&"plc", one), release);
+        let (first, second, ()) = tokio::join!(
+            limiter.acquire_slot(&"plc", one),
+            limiter.acquire_slot(&"plc", one),
+            release
+        );
         assert_ne!(first.is_ok(), second.is_ok());
         drop((first, second));
         assert!(limiter.0.lock().by_key.is_empty());

@@ -34,7 +34,11 @@ pub enum KubernetesError {
         "the Kubernetes API returned {status} for {path}; check that it exists and that the pod's service \
          account has `{verb}` permission on it"
     )]
-    Status { status: StatusCode, verb: &'static str, path: String },
+    Status {
+        status: StatusCode,
+        verb: &'static str,
+        path: String,
+    },
     #[error("Kubernetes API request timed out after {}s", REQUEST_TIMEOUT.as_secs())]
     Timeout,
 }
@@ -55,7 +59,8 @@ impl KubernetesApi {
     ///
     /// Fails if the credentials cannot be read, or if there is no `200 OK` within two seconds.
     pub async fn get(&self, path: &str) -> Result<Vec<u8>, KubernetesError> {
-        self.send("get", Request::get(self.url(path)), path, Vec::new()).await
+        self.send("get", Request::get(self.url(path)), path, Vec::new())
+            .await
     }
 
     /// Applies a JSON merge patch (RFC 7396) to the object at `path`.
@@ -64,8 +69,11 @@ impl KubernetesApi {
     ///
     /// Fails like [`Self::get`].
     pub async fn merge_patch(&self, path: &str, patch: String) -> Result<(), KubernetesError> {
-        let head = Request::patch(self.url(path)).header(CONTENT_TYPE, "application/merge-patch+json");
-        self.send("patch", head, path, patch.into_bytes()).await.map(drop)
+        let head =
+            Request::patch(self.url(path)).header(CONTENT_TYPE, "application/merge-patch+json");
+        self.send("patch", head, path, patch.into_bytes())
+            .await
+            .map(drop)
     }
 
     fn url(&self, path: &str) -> String {
@@ -79,11 +87,14 @@ impl KubernetesApi {
         path: &str,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, KubernetesError> {
-        let [token_path, ca_path] = ["token", "ca.crt"].map(|name| self.service_account_dir.join(name));
+        let [token_path, ca_path] =
+            ["token", "ca.crt"].map(|name| self.service_account_dir.join(name));
         let exchange = async {
             let token = fs::read_to_string(&token_path).await;
-            let token = token
-                .map_err(|source| KubernetesError::ServiceAccount { path: token_path.clone(), source })?;
+            let token = token.map_err(|source| KubernetesError::ServiceAccount {
+                path: token_path.clone(),
+                source,
+            })?;
             let head = head.header(AUTHORIZATION, format!("Bearer {}", token.trim()));
             let trust = ServerTrust::CaFile(Some(&ca_path));
             let response = http_client::send(head, body, trust, ProxySelection::Direct).await?;
@@ -96,7 +107,9 @@ impl KubernetesApi {
             }
             Ok(response.read_body(MAX_RESPONSE_BYTES).await?)
         };
-        timeout(REQUEST_TIMEOUT, exchange).await.map_err(|_| KubernetesError::Timeout)?
+        timeout(REQUEST_TIMEOUT, exchange)
+            .await
+            .map_err(|_| KubernetesError::Timeout)?
     }
 }
 
@@ -108,7 +121,8 @@ pub fn api_server_from_env() -> Option<Target> {
 
 /// Returns whether `name` can be the name of a namespace or an object, and so is safe in a URL path.
 pub fn is_object_name(name: &str) -> bool {
-    let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
+    let is_name_byte =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
     (1..=253).contains(&name.len()) && name.bytes().all(is_name_byte) && !name.starts_with('.')
 }
 
@@ -127,7 +141,10 @@ pub struct ConfigMapNameError(String);
 impl ConfigMapName {
     /// Returns the ConfigMap's path in the Kubernetes API.
     pub fn api_path(&self) -> String {
-        format!("/api/v1/namespaces/{}/configmaps/{}", self.namespace, self.name)
+        format!(
+            "/api/v1/namespaces/{}/configmaps/{}",
+            self.namespace, self.name
+        )
     }
 }
 
@@ -137,7 +154,10 @@ impl FromStr for ConfigMapName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.split_once('/') {
             Some((namespace, name)) if is_object_name(namespace) && is_object_name(name) => {
-                Ok(Self { namespace: namespace.to_owned(), name: name.to_owned() })
+                Ok(Self {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                })
             }
             _ => Err(ConfigMapNameError(text.to_owned())),
         }
@@ -159,7 +179,10 @@ mod tests {
     #[test]
     fn config_map_name_cannot_leave_its_path() {
         let name: ConfigMapName = "warren/gateway-ca".parse().unwrap();
-        assert_eq!(name.api_path(), "/api/v1/namespaces/warren/configmaps/gateway-ca");
+        assert_eq!(
+            name.api_path(),
+            "/api/v1/namespaces/warren/configmaps/gateway-ca"
+        );
         for text in ["ca", "/ca", "a/", "a/b/c", "../ca", "a/b?watch"] {
             assert!(text.parse::<ConfigMapName>().is_err(), "{text}");
         }

@@ -113,16 +113,33 @@ impl<T: Send + 'static> LineAppender<T> {
         let file = match open_for_append(path) {
             Ok(file) => Some(file),
             // Each write tries again, and reports the error.
-            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem) => None,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    StorageFull | QuotaExceeded | ReadOnlyFilesystem
+                ) =>
+            {
+                None
+            }
             Err(error) => return Err(error),
         };
         // Register every result up front. `rate()` misses the first increment of a new series.
-        LineResult::ALL.into_iter().for_each(|result| (options.count)(result, 0));
-        let losses = Arc::new(Losses { gap: Mutex::default(), count: options.count });
+        LineResult::ALL
+            .into_iter()
+            .for_each(|result| (options.count)(result, 0));
+        let losses = Arc::new(Losses {
+            gap: Mutex::default(),
+            count: options.count,
+        });
         // An earlier process may have been killed in the middle of a line.
         let has_partial_line = last_byte(path).is_ok_and(|byte| byte != b'\n');
-        let file =
-            LineFile { path: path.to_owned(), file, has_partial_line, options, losses: losses.clone() };
+        let file = LineFile {
+            path: path.to_owned(),
+            file,
+            has_partial_line,
+            options,
+            losses: losses.clone(),
+        };
         let (sender, queue) = mpsc::channel(options.queue_capacity);
         thread::Builder::new()
             .name("log-writer".to_owned())
@@ -132,7 +149,8 @@ impl<T: Send + 'static> LineAppender<T> {
 
     pub fn append(&self, line: Box<T>) {
         if self.sender.try_send(AppenderMessage::Line(line)).is_err() {
-            self.losses.add(LineResult::Dropped, 1, "the disk is too slow");
+            self.losses
+                .add(LineResult::Dropped, 1, "the disk is too slow");
         }
     }
 
@@ -153,7 +171,10 @@ impl<T: Send + 'static> LineAppender<T> {
 
 impl<T> Clone for LineAppender<T> {
     fn clone(&self) -> Self {
-        Self { sender: self.sender.clone(), losses: self.losses.clone() }
+        Self {
+            sender: self.sender.clone(),
+            losses: self.losses.clone(),
+        }
     }
 }
 
@@ -162,7 +183,12 @@ impl Losses {
         (self.count)(result, lines);
         let now = SystemTime::now();
         let mut gap = self.gap.lock();
-        let gap = gap.get_or_insert_with(|| Gap { lines: 0, first: now, last: now, cause: String::new() });
+        let gap = gap.get_or_insert_with(|| Gap {
+            lines: 0,
+            first: now,
+            last: now,
+            cause: String::new(),
+        });
         gap.lines += lines;
         gap.last = now;
         cause.clone_into(&mut gap.cause);
@@ -171,11 +197,14 @@ impl Losses {
     /// Forgets the lines that a marker has accounted for.
     fn remove(&self, marked: &Gap) {
         let mut gap = self.gap.lock();
-        *gap = gap.take().filter(|gap| gap.lines > marked.lines).map(|gap| Gap {
-            lines: gap.lines - marked.lines,
-            first: marked.last,
-            ..gap
-        });
+        *gap = gap
+            .take()
+            .filter(|gap| gap.lines > marked.lines)
+            .map(|gap| Gap {
+                lines: gap.lines - marked.lines,
+                first: marked.last,
+                ..gap
+            });
     }
 }
 
@@ -203,7 +232,10 @@ fn run_writer<T>(
             let _ = done.send(());
         }
         if !is_full {
-            #[expect(clippy::disallowed_methods, reason = "this thread does not belong to a runtime")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "this thread does not belong to a runtime"
+            )]
             thread::sleep(BATCH_PAUSE);
         }
     }
@@ -213,7 +245,10 @@ impl LineFile {
     fn append(&mut self, lines: &[u8]) {
         let gap = self.losses.gap.lock().clone();
         let mut rest = lines;
-        let result = gap.as_ref().map_or(Ok(()), |gap| self.mark(gap)).and_then(|()| self.write(&mut rest));
+        let result = gap
+            .as_ref()
+            .map_or(Ok(()), |gap| self.mark(gap))
+            .and_then(|()| self.write(&mut rest));
         let count_lines = |text: &[u8]| text.iter().filter(|byte| **byte == b'\n').count() as u64;
         let lost = count_lines(rest);
         (self.options.count)(LineResult::Written, count_lines(lines) - lost);
@@ -223,7 +258,8 @@ impl LineFile {
             if gap.is_none() {
                 warn!(path = %self.path.display(), error = &error as &dyn Error, "failed to write to a log file");
             }
-            self.losses.add(LineResult::Failed, lost, &error.to_string());
+            self.losses
+                .add(LineResult::Failed, lost, &error.to_string());
         }
     }
 
@@ -261,7 +297,10 @@ impl LineFile {
         {
             self.file = None;
             for age in (0..keep).rev() {
-                match fs::rename(rotated_path(&self.path, age), rotated_path(&self.path, age + 1)) {
+                match fs::rename(
+                    rotated_path(&self.path, age),
+                    rotated_path(&self.path, age + 1),
+                ) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     renamed => renamed?,
                 }
@@ -277,7 +316,11 @@ impl LineFile {
 
 /// Returns the path that the file at `path` has after `age` rotations.
 pub fn rotated_path(path: &Path, age: u32) -> PathBuf {
-    if age == 0 { path.to_owned() } else { path.with_added_extension(age.to_string()) }
+    if age == 0 {
+        path.to_owned()
+    } else {
+        path.with_added_extension(age.to_string())
+    }
 }
 
 fn last_byte(path: &Path) -> io::Result<u8> {
@@ -295,7 +338,9 @@ fn last_byte(path: &Path) -> io::Result<u8> {
 #[cfg(unix)]
 fn is_same_file(file: &File, path: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
-    let Ok(there) = fs::metadata(path) else { return Ok(false) };
+    let Ok(there) = fs::metadata(path) else {
+        return Ok(false);
+    };
     let here = file.metadata()?;
     Ok((here.dev(), here.ino()) == (there.dev(), there.ino()))
 }
@@ -309,7 +354,9 @@ fn is_same_file(_file: &File, path: &Path) -> io::Result<bool> {
 /// need. An existing file keeps its permissions.
 fn open_for_append(path: &Path) -> io::Result<File> {
     let created = OpenOptions::new().create_new(true).append(true).open(path);
-    let Ok(file) = created else { return OpenOptions::new().create(true).append(true).open(path) };
+    let Ok(file) = created else {
+        return OpenOptions::new().create(true).append(true).open(path);
+    };
     #[cfg(unix)]
     file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o640))?;
     Ok(file)
@@ -321,16 +368,27 @@ mod tests {
 
     fn number_appender(path: &Path, rotation: LogRotation) -> LineAppender<usize> {
         let line = |number: &usize, text: &mut Vec<u8>| text.extend(format!("{number}\n").bytes());
-        let format_gap = |gap: &Gap, text: &mut Vec<u8>| text.extend(format!("lost {}\n", gap.lines).bytes());
-        let options = AppenderOptions { rotation, queue_capacity: 64, count: |_, _| {}, format_gap };
+        let format_gap =
+            |gap: &Gap, text: &mut Vec<u8>| text.extend(format!("lost {}\n", gap.lines).bytes());
+        let options = AppenderOptions {
+            rotation,
+            queue_capacity: 64,
+            count: |_, _| {},
+            format_gap,
+        };
         LineAppender::start(path, options, line).unwrap()
     }
 
     #[test]
     fn full_queue_drops_lines_without_blocking() {
         let (sender, mut queue) = mpsc::channel(1);
-        let appender =
-            LineAppender { sender, losses: Arc::new(Losses { gap: Mutex::default(), count: |_, _| {} }) };
+        let appender = LineAppender {
+            sender,
+            losses: Arc::new(Losses {
+                gap: Mutex::default(),
+                count: |_, _| {},
+            }),
+        };
         appender.append(Box::new(1));
         appender.append(Box::new(2));
         assert!(matches!(queue.try_recv(), Ok(AppenderMessage::Line(line)) if *line == 1));
@@ -342,13 +400,25 @@ mod tests {
     async fn file_rotates_at_size_limit() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lines.jsonl");
-        let appender = number_appender(&path, LogRotation::BySize { max_bytes: 4, keep: 2 });
+        let appender = number_appender(
+            &path,
+            LogRotation::BySize {
+                max_bytes: 4,
+                keep: 2,
+            },
+        );
         for number in 0..7 {
             appender.append(Box::new(number));
             appender.flush().await;
         }
-        assert_eq!(fs::read_to_string(rotated_path(&path, 1)).unwrap(), "4\n5\n");
-        assert_eq!(fs::read_to_string(rotated_path(&path, 2)).unwrap(), "2\n3\n");
+        assert_eq!(
+            fs::read_to_string(rotated_path(&path, 1)).unwrap(),
+            "4\n5\n"
+        );
+        assert_eq!(
+            fs::read_to_string(rotated_path(&path, 2)).unwrap(),
+            "2\n3\n"
+        );
         assert_eq!(fs::read_to_string(&path).unwrap(), "6\n");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
         appender.append(Box::new(7));
@@ -356,7 +426,11 @@ mod tests {
         fs::remove_file(&path).unwrap();
         appender.append(Box::new(8));
         appender.flush().await;
-        assert_eq!(fs::read_to_string(&path).unwrap(), "8\n", "also when somebody deletes it");
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            "8\n",
+            "also when somebody deletes it"
+        );
     }
 
     #[cfg(unix)]
@@ -396,6 +470,9 @@ mod tests {
         assert_eq!(appender.gap(), None);
         appender.append(Box::new(4));
         appender.flush().await;
-        assert_eq!(fs::read_to_string(&path).unwrap(), "0\nhalf a li\nlost 3\n4\n");
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            "0\nhalf a li\nlost 3\n4\n"
+        );
     }
 }

@@ -42,9 +42,10 @@ pub fn bind_with(
     configure: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<TcpListener> {
     match open_listener(address, &configure) {
-        Err(error) if may_fall_back_to_ipv4(address, &error) => {
-            open_listener(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()), &configure)
-        }
+        Err(error) if may_fall_back_to_ipv4(address, &error) => open_listener(
+            SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()),
+            &configure,
+        ),
         opened => opened,
     }
 }
@@ -64,9 +65,17 @@ pub async fn accept_with_retry<T, F: Future<Output = io::Result<T>>>(accept: imp
         match accept().await {
             Ok(accepted) => return accepted,
             // The client disconnected before it was accepted, which does not affect the next one.
-            Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ConnectionAborted | ConnectionReset | Interrupted
+                ) => {}
             Err(error) => {
-                sampled!(warn, error = &error as &dyn Error, "accept failed, retrying");
+                sampled!(
+                    warn,
+                    error = &error as &dyn Error,
+                    "accept failed, retrying"
+                );
                 sleep(ERROR_RETRY_DELAY).await;
             }
         }
@@ -76,7 +85,9 @@ pub async fn accept_with_retry<T, F: Future<Output = io::Result<T>>>(accept: imp
 /// Returns whether `error` or one of its sources only says that the peer closed or reset the connection. A
 /// load balancer's health check ends that way, so it is not a reason to count a client as rejected.
 pub fn is_disconnect(error: &(dyn Error + 'static)) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, NotConnected, UnexpectedEof};
+    use io::ErrorKind::{
+        BrokenPipe, ConnectionAborted, ConnectionReset, NotConnected, UnexpectedEof,
+    };
     std::iter::successors(Some(error), |&error| error.source())
         .filter_map(|error| error.downcast_ref::<io::Error>())
         .any(|error| {
@@ -110,7 +121,11 @@ fn open_listener(
     address: SocketAddr,
     configure: &impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
     if is_dual_stack(address) {
         socket.set_only_v6(false)?;
     }
@@ -131,8 +146,13 @@ mod tests {
     async fn ipv6_wildcard_accepts_ipv4_clients_with_their_ipv4_address() {
         let listener = bind("[::]:0".parse().unwrap()).unwrap();
         let bound = listener.local_addr().unwrap();
-        let client = TcpStream::connect(local_client_address(bound)).await.unwrap();
-        assert_eq!(accept(&listener).await.unwrap().1, client.local_addr().unwrap());
+        let client = TcpStream::connect(local_client_address(bound))
+            .await
+            .unwrap();
+        assert_eq!(
+            accept(&listener).await.unwrap().1,
+            client.local_addr().unwrap()
+        );
         assert_eq!(bind(bound).unwrap_err().kind(), io::ErrorKind::AddrInUse);
     }
 

@@ -25,9 +25,13 @@ use tokio::{
 
 use crate::listen;
 
-static SOCKETS: Mutex<SocketTable> =
-    Mutex::new(SocketTable { last_id: 0, bound: BTreeMap::new(), inherited: BTreeMap::new() });
-static SHARING: LazyLock<watch::Sender<Sharing>> = LazyLock::new(|| watch::Sender::new(Sharing::Exclusive));
+static SOCKETS: Mutex<SocketTable> = Mutex::new(SocketTable {
+    last_id: 0,
+    bound: BTreeMap::new(),
+    inherited: BTreeMap::new(),
+});
+static SHARING: LazyLock<watch::Sender<Sharing>> =
+    LazyLock::new(|| watch::Sender::new(Sharing::Exclusive));
 
 /// Whether another process has this one's listening sockets too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +90,10 @@ impl Listener {
         address: SocketAddr,
         configure: impl Fn(&Socket) -> io::Result<()>,
     ) -> io::Result<Self> {
-        let key = SocketKey { purpose: purpose.to_owned(), requested: address };
+        let key = SocketKey {
+            purpose: purpose.to_owned(),
+            requested: address,
+        };
         let inherited = SOCKETS.lock().take_inherited(&key);
         let Some(socket) = inherited else {
             return Ok(Self::register(key, listen::bind_with(address, configure)?));
@@ -97,8 +104,15 @@ impl Listener {
 
     /// Wraps a socket that stays with this process, and that accepts connections whatever the [`Sharing`].
     pub fn private(socket: TcpListener) -> io::Result<Self> {
-        let key = SocketKey { purpose: String::new(), requested: socket.local_addr()? };
-        Ok(Self { socket: Arc::new(socket), registration: Registration(None), key })
+        let key = SocketKey {
+            purpose: String::new(),
+            requested: socket.local_addr()?,
+        };
+        Ok(Self {
+            socket: Arc::new(socket),
+            registration: Registration(None),
+            key,
+        })
     }
 
     /// The reverse of [`Self::into_std`]. The socket must be listening and nonblocking.
@@ -108,7 +122,11 @@ impl Listener {
 
     /// Returns the socket, which is no longer exported. Call [`wait_until_exclusive`] before changing it.
     pub async fn into_std(self) -> io::Result<(SocketKey, std::net::TcpListener)> {
-        let Self { mut socket, registration, key } = self;
+        let Self {
+            mut socket,
+            registration,
+            key,
+        } = self;
         drop(registration);
         loop {
             match Arc::try_unwrap(socket) {
@@ -147,8 +165,14 @@ impl Listener {
         let mut table = SOCKETS.lock();
         table.last_id += 1;
         let id = table.last_id;
-        table.bound.insert(id, (key.clone(), Arc::downgrade(&socket)));
-        Self { socket, registration: Registration(Some(id)), key }
+        table
+            .bound
+            .insert(id, (key.clone(), Arc::downgrade(&socket)));
+        Self {
+            socket,
+            registration: Registration(Some(id)),
+            key,
+        }
     }
 }
 
@@ -166,9 +190,16 @@ impl SocketTable {
             return Some(socket);
         }
         // The predecessor may have let the system choose the port that is now requested.
-        let any_port = SocketKey { requested: SocketAddr::new(key.requested.ip(), 0), ..key.clone() };
+        let any_port = SocketKey {
+            requested: SocketAddr::new(key.requested.ip(), 0),
+            ..key.clone()
+        };
         let bound = self.inherited.get(&any_port)?.local_addr().ok()?;
-        if bound.port() == key.requested.port() { self.inherited.remove(&any_port) } else { None }
+        if bound.port() == key.requested.port() {
+            self.inherited.remove(&any_port)
+        } else {
+            None
+        }
     }
 }
 
@@ -176,8 +207,13 @@ impl SocketTable {
 pub fn export(cursor: u64) -> ExportedSockets {
     let table = SOCKETS.lock();
     let newer = table.bound.range(cursor + 1..);
-    let sockets = newer.filter_map(|(_, (key, socket))| Some((key.clone(), socket.upgrade()?))).collect();
-    ExportedSockets { sockets, cursor: table.last_id }
+    let sockets = newer
+        .filter_map(|(_, (key, socket))| Some((key.clone(), socket.upgrade()?)))
+        .collect();
+    ExportedSockets {
+        sockets,
+        cursor: table.last_id,
+    }
 }
 
 /// Keeps a predecessor's socket for [`Listener::bind`].
@@ -220,7 +256,11 @@ mod tests {
 
     /// Does what a hot restart does with the sockets for `purpose`, within one process.
     fn pass_on(purpose: &str) {
-        for (key, socket) in export(0).sockets.into_iter().filter(|(key, _)| key.purpose == purpose) {
+        for (key, socket) in export(0)
+            .sockets
+            .into_iter()
+            .filter(|(key, _)| key.purpose == purpose)
+        {
             inherit(key, SockRef::from(&*socket).try_clone().unwrap().into());
         }
     }
@@ -237,14 +277,23 @@ mod tests {
             let other = Listener::bind("other", address, |_| Ok(()));
             assert_eq!(other.unwrap_err().kind(), io::ErrorKind::AddrInUse);
             listener = Listener::bind("waiting", requested, |_| Ok(())).unwrap();
-            assert_eq!(listener.accept().await.unwrap().1, client.local_addr().unwrap());
+            assert_eq!(
+                listener.accept().await.unwrap().1,
+                client.local_addr().unwrap()
+            );
         }
     }
 
     #[tokio::test]
     async fn export_lists_only_open_sockets_that_are_new() {
         let bind = || Listener::bind("listed", "127.0.0.1:0".parse().unwrap(), |_| Ok(())).unwrap();
-        let count = |cursor| export(cursor).sockets.iter().filter(|(key, _)| key.purpose == "listed").count();
+        let count = |cursor| {
+            export(cursor)
+                .sockets
+                .iter()
+                .filter(|(key, _)| key.purpose == "listed")
+                .count()
+        };
         let _first = bind();
         let cursor = export(0).cursor;
         let second = bind();

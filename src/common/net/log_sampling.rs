@@ -34,7 +34,11 @@ pub fn failed_session_sampler(is_authenticated: bool) -> &'static LogSampler {
     static AUTHENTICATED: LogSampler =
         LogSampler(Mutex::new(RateLimit::new(Duration::from_millis(20), 1_000)));
     static ANONYMOUS: LogSampler = LogSampler::new();
-    if is_authenticated { &AUTHENTICATED } else { &ANONYMOUS }
+    if is_authenticated {
+        &AUTHENTICATED
+    } else {
+        &ANONYMOUS
+    }
 }
 
 /// The state of one call site of [`sampled!`](crate::sampled).

@@ -62,7 +62,13 @@ impl Pool {
     pub async fn wait_for_evicted_to_close(&self) {
         if *self.0.closing.borrow() >= MAX_CLOSING {
             // Cannot fail, since `self` owns the sender.
-            drop(self.0.closing.subscribe().wait_for(|closing| *closing < MAX_CLOSING).await);
+            drop(
+                self.0
+                    .closing
+                    .subscribe()
+                    .wait_for(|closing| *closing < MAX_CLOSING)
+                    .await,
+            );
         }
     }
 
@@ -76,7 +82,11 @@ impl Pool {
         }
         // Nothing is ever sent: the dropped sender is the signal.
         drop(evicted);
-        Ticket { pool: self.clone(), id, eviction }
+        Ticket {
+            pool: self.clone(),
+            id,
+            eviction,
+        }
     }
 }
 
@@ -112,7 +122,10 @@ impl Drop for Ticket {
 
 #[cfg(target_os = "linux")]
 fn open_file_limit() -> Option<usize> {
-    rustix::process::getrlimit(rustix::process::Resource::Nofile).current?.try_into().ok()
+    rustix::process::getrlimit(rustix::process::Resource::Nofile)
+        .current?
+        .try_into()
+        .ok()
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -147,7 +160,9 @@ mod tests {
     #[test]
     fn accepting_waits_until_evicted_connections_are_closed() {
         let pool = Pool::new(1);
-        let mut tickets: Vec<_> = (0..=MAX_CLOSING).map(|_| pool.admit([192, 0, 2, 1].into())).collect();
+        let mut tickets: Vec<_> = (0..=MAX_CLOSING)
+            .map(|_| pool.admit([192, 0, 2, 1].into()))
+            .collect();
         let mut ready = Box::pin(pool.wait_for_evicted_to_close());
         assert!(ready.as_mut().now_or_never().is_none());
         tickets.remove(0);
@@ -157,6 +172,9 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn sockets_leave_most_file_descriptors_free() {
-        assert_eq!(Pool::for_sockets(usize::MAX).capacity(), open_file_limit().unwrap() / 4);
+        assert_eq!(
+            Pool::for_sockets(usize::MAX).capacity(),
+            open_file_limit().unwrap() / 4
+        );
     }
 }

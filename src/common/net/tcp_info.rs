@@ -37,7 +37,10 @@ pub struct TcpInfo {
 impl TcpEndpoints {
     /// Returns the socket's addresses, or `None` if it is no longer connected.
     pub fn of(socket: &TcpStream) -> Option<Self> {
-        Some(Self { local: socket.local_addr().ok()?, peer: socket.peer_addr().ok()? })
+        Some(Self {
+            local: socket.local_addr().ok()?,
+            peer: socket.peer_addr().ok()?,
+        })
     }
 
     /// Reads the connection's statistics. Makes four system calls and never blocks.
@@ -66,7 +69,9 @@ mod tests {
     #[tokio::test]
     async fn statistics_describe_the_connection_and_never_its_listener() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
         SockRef::from(&client).set_tcp_congestion(b"reno").unwrap();
         client.write_all(&[0; 1000]).await.unwrap();
@@ -78,10 +83,19 @@ mod tests {
         let info = TcpEndpoints::of(&client).unwrap().info().unwrap();
         assert_eq!(info.congestion_control, "reno");
         // The SYN counts as one byte.
-        assert_eq!((info.bytes_acked, info.segments_sent - info.segments_retransmitted), (1001, 1));
+        assert_eq!(
+            (
+                info.bytes_acked,
+                info.segments_sent - info.segments_retransmitted
+            ),
+            (1001, 1)
+        );
         assert!(info.mss >= 536 && !info.rtt.is_zero(), "{info:?}");
 
-        let closed = TcpEndpoints { peer: ([127, 0, 0, 1], 1).into(), ..TcpEndpoints::of(&server).unwrap() };
+        let closed = TcpEndpoints {
+            peer: ([127, 0, 0, 1], 1).into(),
+            ..TcpEndpoints::of(&server).unwrap()
+        };
         assert_eq!(closed.info().unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

@@ -20,7 +20,11 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
 /// Fails if reading fails, if there are more than `max_bytes` bytes, or if the encoding is not supported.
 pub fn read_limited(source: impl Read, max_bytes: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if source.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes)? as u64 > max_bytes {
+    if source
+        .take(max_bytes.saturating_add(1))
+        .read_to_end(&mut bytes)? as u64
+        > max_bytes
+    {
         let message = format!("the input exceeds the size limit of {max_bytes} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }

@@ -49,7 +49,11 @@ impl From<TcpStream> for Transport {
 
 impl AsyncRead for Transport {
     #[inline]
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(socket) => Pin::new(socket).poll_read(cx, out),
             Self::Layered(layer) => Pin::new(layer).poll_read(cx, out),
@@ -59,7 +63,11 @@ impl AsyncRead for Transport {
 
 impl AsyncWrite for Transport {
     #[inline]
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(socket) => Pin::new(socket).poll_write(cx, bytes),
             Self::Layered(layer) => Pin::new(layer).poll_write(cx, bytes),

@@ -61,18 +61,24 @@ impl PendingUpgrade {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let upgraded = timeout(UPGRADE_TIMEOUT, self.0).await.map_err(|_| UpgradeError::Timeout)?;
+        let upgraded = timeout(UPGRADE_TIMEOUT, self.0)
+            .await
+            .map_err(|_| UpgradeError::Timeout)?;
         let upgraded = upgraded.map_err(UpgradeError::ConnectionLost)?;
         // hyper-util's auto server adds a wrapper around the stream, and a plain HTTP/1 server does not.
         let (io, read_buf) = match auto::upgrade::downcast::<TokioIo<S>>(upgraded) {
             Ok(parts) => (parts.io, parts.read_buf),
             Err(upgraded) => {
-                let parts =
-                    upgraded.downcast::<TokioIo<S>>().map_err(|_| UpgradeError::UnexpectedStreamType)?;
+                let parts = upgraded
+                    .downcast::<TokioIo<S>>()
+                    .map_err(|_| UpgradeError::UnexpectedStreamType)?;
                 (parts.io, parts.read_buf)
             }
         };
-        Ok(Upgraded { stream: io.into_inner(), read_buf })
+        Ok(Upgraded {
+            stream: io.into_inner(),
+            read_buf,
+        })
     }
 }
 
@@ -112,8 +118,13 @@ pub fn upgrade<In, Out: Default>(
 }
 
 fn header_contains_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
-    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
+    let values = headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok());
+    values
+        .flat_map(|value| value.split(','))
+        .any(|item| item.trim().eq_ignore_ascii_case(token))
 }
 
 #[cfg(test)]
@@ -134,7 +145,10 @@ mod tests {
     fn valid_request_gets_101_with_accept_key() {
         let (response, _) = upgrade::<_, String>(&mut request()).unwrap();
         assert_eq!(response.status(), 101);
-        assert_eq!(response.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        assert_eq!(
+            response.headers()["sec-websocket-accept"],
+            "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+        );
     }
 
     #[test]
@@ -144,14 +158,21 @@ mod tests {
             |request| *request.version_mut() = Version::HTTP_2,
             |request| drop(request.headers_mut().remove("upgrade")),
             |request| {
-                drop(request.headers_mut().insert("sec-websocket-version", HeaderValue::from_static("8")))
+                drop(
+                    request
+                        .headers_mut()
+                        .insert("sec-websocket-version", HeaderValue::from_static("8")),
+                )
             },
             |request| drop(request.headers_mut().remove("sec-websocket-key")),
         ];
         for damage in cases {
             let mut request = request();
             damage(&mut request);
-            assert!(matches!(upgrade::<_, String>(&mut request), Err(UpgradeError::NotWebSocket(_))));
+            assert!(matches!(
+                upgrade::<_, String>(&mut request),
+                Err(UpgradeError::NotWebSocket(_))
+            ));
         }
     }
 }

@@ -40,13 +40,16 @@ pub fn select_bbr(socket: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return socket2::SockRef::from(socket).set_tcp_congestion(b"bbr");
     #[cfg(not(target_os = "linux"))]
-    socket.peer_addr().and_then(|_| Err(io::ErrorKind::Unsupported.into()))
+    socket
+        .peer_addr()
+        .and_then(|_| Err(io::ErrorKind::Unsupported.into()))
 }
 
 /// Selects BBR if `bbr` is set, and reports the result. A loopback connection is left alone, because pacing
 /// would only cost CPU time there.
 pub(crate) fn configure(socket: &TcpStream, bbr: bool) -> SenderPath {
-    let Some(endpoints) = TcpEndpoints::of(socket).filter(|it| !it.peer.ip().to_canonical().is_loopback())
+    let Some(endpoints) =
+        TcpEndpoints::of(socket).filter(|it| !it.peer.ip().to_canonical().is_loopback())
     else {
         return SenderPath::default();
     };
@@ -57,7 +60,9 @@ pub(crate) fn configure(socket: &TcpStream, bbr: bool) -> SenderPath {
     let info = endpoints.info().ok();
     let path = SenderPath {
         uses_bbr: matches!(selected, Some(Ok(())))
-            || info.as_ref().is_some_and(|info| info.congestion_control.starts_with("bbr")),
+            || info
+                .as_ref()
+                .is_some_and(|info| info.congestion_control.starts_with("bbr")),
         tcp_rtt: info.map(|info| info.rtt),
     };
     debug!(

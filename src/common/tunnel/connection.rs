@@ -64,10 +64,18 @@ pub fn run<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let config = Config { resume_timeout: Duration::ZERO, ..config };
+    let config = Config {
+        resume_timeout: Duration::ZERO,
+        ..config
+    };
     let wire = Transport::new(stream, read_buf, role.into());
-    let tunnel =
-        Tunnel::new(config.clone(), role, hello, process_budget.child(config.budget), bundle_state::now());
+    let tunnel = Tunnel::new(
+        config.clone(),
+        role,
+        hello,
+        process_budget.child(config.budget),
+        bundle_state::now(),
+    );
     let shared = SharedBundle::new(Bundle::new(config, role));
     attach_tunnel(&shared, tunnel, wire, Vec::new())
 }

@@ -49,8 +49,9 @@ const UPGRADE_ALPN: &[u8] = b"http/1.1";
 const GRPC_ALPN: &[u8] = b"h2";
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
-const KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(10))
+    .with_interval(Duration::from_secs(5));
 /// Limits the unsent bytes in the kernel's buffer, which a ping or keystroke would have to wait behind.
 #[cfg(target_os = "linux")]
 pub(crate) const NOTSENT_LOWAT: u32 = 128 * 1024;
@@ -74,15 +75,24 @@ impl DialTls {
     /// Creates the settings for a `wss://` URL. The outer connection trusts the system trust store and
     /// `load_balancer_cas`. `gateway` must trust only Warren's CA, or the load balancer could impersonate the
     /// gateway.
-    pub fn for_websocket(gateway: Arc<ClientConfig>, load_balancer_cas: Vec<TrustAnchor<'static>>) -> Self {
-        Self { gateway, load_balancer_cas: Some(load_balancer_cas.into()) }
+    pub fn for_websocket(
+        gateway: Arc<ClientConfig>,
+        load_balancer_cas: Vec<TrustAnchor<'static>>,
+    ) -> Self {
+        Self {
+            gateway,
+            load_balancer_cas: Some(load_balancer_cas.into()),
+        }
     }
 }
 
 /// The settings for an `https://` URL.
 impl From<Arc<ClientConfig>> for DialTls {
     fn from(gateway: Arc<ClientConfig>) -> Self {
-        Self { gateway, load_balancer_cas: None }
+        Self {
+            gateway,
+            load_balancer_cas: None,
+        }
     }
 }
 
@@ -91,7 +101,11 @@ impl From<Arc<ClientConfig>> for DialTls {
 /// # Errors
 ///
 /// Fails if the URL is invalid, if any step fails or times out, or if the server does not support HTTP/2.
-pub async fn dial_grpc(url: &str, tls: DialTls, connector: &dyn Connector) -> Result<TlsStream, DialError> {
+pub async fn dial_grpc(
+    url: &str,
+    tls: DialTls,
+    connector: &dyn Connector,
+) -> Result<TlsStream, DialError> {
     let gateway = TunnelUrl::parse(url)?;
     let stream = connect_tls(&gateway, gateway.server_name()?, tls, connector, GRPC_ALPN).await?;
     if stream.alpn_protocol() != Some(GRPC_ALPN) {
@@ -127,7 +141,10 @@ pub async fn dial_with_headers(
     connector: &dyn Connector,
     headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    let gateway = TunnelUrl { headers, ..TunnelUrl::parse(url)? };
+    let gateway = TunnelUrl {
+        headers,
+        ..TunnelUrl::parse(url)?
+    };
     connect_and_upgrade(&gateway, gateway.server_name()?, tls.into(), connector).await
 }
 
@@ -143,7 +160,16 @@ pub async fn dial_with_server_name(
     connector: &dyn Connector,
     headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    connect_and_upgrade(&TunnelUrl { headers, ..TunnelUrl::parse(url)? }, name, tls.into(), connector).await
+    connect_and_upgrade(
+        &TunnelUrl {
+            headers,
+            ..TunnelUrl::parse(url)?
+        },
+        name,
+        tls.into(),
+        connector,
+    )
+    .await
 }
 
 async fn connect_and_upgrade(
@@ -164,8 +190,10 @@ async fn connect_tls(
     alpn: &[u8],
 ) -> Result<TlsStream, DialError> {
     let transport = connector.connect(&gateway.host, gateway.port).await?;
-    configure_socket(transport.socket())
-        .map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
+    configure_socket(transport.socket()).map_err(|source| DialError::Connect {
+        address: gateway.authority.clone(),
+        source,
+    })?;
     let transport = Box::pin(open_websocket(gateway, &tls, transport)).await?;
     Box::pin(tls_handshake(gateway, name, tls.gateway, transport, alpn)).await
 }
@@ -176,21 +204,44 @@ async fn open_websocket(
     tls: &DialTls,
     transport: Transport,
 ) -> Result<Transport, DialError> {
-    let Some(path) = gateway.websocket_path.clone() else { return Ok(transport) };
+    let Some(path) = gateway.websocket_path.clone() else {
+        return Ok(transport);
+    };
     let Some(cas) = &tls.load_balancer_cas else {
-        return Err(DialError::Url { url: format!("wss://{}", gateway.authority) });
+        return Err(DialError::Url {
+            url: format!("wss://{}", gateway.authority),
+        });
     };
     // The load balancer reads this request, so it must not carry a token.
-    let outer = TunnelUrl { path, headers: HeaderMap::new(), ..gateway.clone() };
-    let opening = async {
-        let no_roots = |_| DialError::Tls { host: outer.host.clone(), failure: TlsFailure::UnknownIssuer };
-        let config = Arc::new(middlebox_client_config(cas).await.map_err(no_roots)?);
-        let stream = tls_handshake(&outer, outer.server_name()?, config, transport, UPGRADE_ALPN).await?;
-        let DialedStream { stream, read_buf } = request_upgrade(&outer, stream).await?;
-        websocket_transport::open(stream, &read_buf, WebSocketSide::Client)
-            .map_err(|_| DialError::NotAGateway { host: outer.host.clone() })
+    let outer = TunnelUrl {
+        path,
+        headers: HeaderMap::new(),
+        ..gateway.clone()
     };
-    opening.await.map_err(|error| DialError::WebSocket(Box::new(error)))
+    let opening = async {
+        let no_roots = |_| DialError::Tls {
+            host: outer.host.clone(),
+            failure: TlsFailure::UnknownIssuer,
+        };
+        let config = Arc::new(middlebox_client_config(cas).await.map_err(no_roots)?);
+        let stream = tls_handshake(
+            &outer,
+            outer.server_name()?,
+            config,
+            transport,
+            UPGRADE_ALPN,
+        )
+        .await?;
+        let DialedStream { stream, read_buf } = request_upgrade(&outer, stream).await?;
+        websocket_transport::open(stream, &read_buf, WebSocketSide::Client).map_err(|_| {
+            DialError::NotAGateway {
+                host: outer.host.clone(),
+            }
+        })
+    };
+    opening
+        .await
+        .map_err(|error| DialError::WebSocket(Box::new(error)))
 }
 
 /// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT` and a 10 s
@@ -223,18 +274,25 @@ struct TunnelUrl {
 
 impl TunnelUrl {
     fn server_name(&self) -> Result<ServerName<'static>, DialError> {
-        ServerName::try_from(self.host.clone())
-            .map_err(|_| DialError::Url { url: format!("https://{}", self.authority) })
+        ServerName::try_from(self.host.clone()).map_err(|_| DialError::Url {
+            url: format!("https://{}", self.authority),
+        })
     }
 
     fn parse(url: &str) -> Result<Self, DialError> {
-        let invalid_url = || DialError::Url { url: url.to_owned() };
+        let invalid_url = || DialError::Url {
+            url: url.to_owned(),
+        };
         let uri: Uri = url.parse().map_err(|_| invalid_url())?;
         let authority = uri
             .authority()
             .filter(|_| matches!(uri.scheme_str(), Some("https" | "wss")))
             .ok_or_else(invalid_url)?;
-        let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
+        let host = authority
+            .host()
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .to_owned();
         if host.is_empty() || authority.as_str().contains('@') {
             return Err(invalid_url());
         }
@@ -244,7 +302,8 @@ impl TunnelUrl {
             port: authority.port_u16().unwrap_or(443),
             authority: authority.to_string(),
             path: path(accept_websocket::PATH),
-            websocket_path: (uri.scheme_str() == Some("wss")).then(|| path(websocket_transport::PATH)),
+            websocket_path: (uri.scheme_str() == Some("wss"))
+                .then(|| path(websocket_transport::PATH)),
             headers: HeaderMap::new(),
         })
     }
@@ -263,14 +322,23 @@ async fn tls_handshake(
     match timeout(STEP_TIMEOUT, tls_handshake).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(source)) => Err(DialError::from_tls_error(&gateway.host, &source)),
-        Err(_) => Err(DialError::Timeout { step: "TLS handshake", after: STEP_TIMEOUT }),
+        Err(_) => Err(DialError::Timeout {
+            step: "TLS handshake",
+            after: STEP_TIMEOUT,
+        }),
     }
 }
 
 /// Sends the upgrade request and takes the stream back from hyper.
-async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<DialedStream, DialError> {
-    let upgrade_failed = |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(upgrade_failed)?;
+async fn request_upgrade(
+    gateway: &TunnelUrl,
+    stream: TlsStream,
+) -> Result<DialedStream, DialError> {
+    let upgrade_failed =
+        |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(upgrade_failed)?;
     let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
     let mut request = Request::get(&gateway.path)
         .header(header::HOST, &gateway.authority)
@@ -281,15 +349,20 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_KEY, &key)
         .body(Empty::<Bytes>::new())
-        .map_err(|_| DialError::Url { url: format!("https://{}{}", gateway.authority, gateway.path) })?;
+        .map_err(|_| DialError::Url {
+            url: format!("https://{}{}", gateway.authority, gateway.path),
+        })?;
     request.headers_mut().extend(gateway.headers.clone());
     let exchange = async {
         let response = sender.send_request(request).await.map_err(upgrade_failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(response::read_rejection(response).await);
         }
-        if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept_key(key.as_bytes())) {
-            return Err(DialError::NotAGateway { host: gateway.host.clone() });
+        if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept_key(key.as_bytes()))
+        {
+            return Err(DialError::NotAGateway {
+                host: gateway.host.clone(),
+            });
         }
         hyper::upgrade::on(response).await.map_err(upgrade_failed)
     };
@@ -301,11 +374,15 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
             _ = connection.with_upgrades() => exchange.await,
         }
     });
-    let upgraded = upgraded
-        .await
-        .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_TIMEOUT })??;
+    let upgraded = upgraded.await.map_err(|_| DialError::Timeout {
+        step: "WebSocket upgrade",
+        after: STEP_TIMEOUT,
+    })??;
     let parts = upgraded
         .downcast::<TokioIo<TlsStream>>()
         .expect("the upgraded stream has the type passed to the handshake");
-    Ok(DialedStream { stream: parts.io.into_inner(), read_buf: parts.read_buf })
+    Ok(DialedStream {
+        stream: parts.io.into_inner(),
+        read_buf: parts.read_buf,
+    })
 }

@@ -52,7 +52,10 @@ pub async fn serve_echo(stream: SessionStream) {
 /// # Errors
 ///
 /// Fails if the session cannot be opened or is reset, if the reply differs, or after `time_limit`.
-pub async fn check_echo(handle: &TunnelHandle, time_limit: Duration) -> Result<Duration, EchoError> {
+pub async fn check_echo(
+    handle: &TunnelHandle,
+    time_limit: Duration,
+) -> Result<Duration, EchoError> {
     let start = Instant::now();
     match timeout(time_limit, send_and_compare(handle, time_limit)).await {
         Ok(result) => result.map(|()| start.elapsed()),
@@ -63,13 +66,24 @@ pub async fn check_echo(handle: &TunnelHandle, time_limit: Duration) -> Result<D
 async fn send_and_compare(handle: &TunnelHandle, time_limit: Duration) -> Result<(), EchoError> {
     let mut sent = [0; CHECK_LEN];
     rand::rng().fill(&mut sent);
-    let (mut stream, response) =
-        handle.open_early(OpenRequest { deadline: time_limit, ..OpenRequest::echo() }).await?;
+    let (mut stream, response) = handle
+        .open_early(OpenRequest {
+            deadline: time_limit,
+            ..OpenRequest::echo()
+        })
+        .await?;
     stream.send_bytes(Bytes::copy_from_slice(&sent)).await?;
     stream.shutdown().await?;
     response.await?;
     let mut received = Vec::with_capacity(CHECK_LEN);
     // Read one extra byte, to detect a reply that is too long.
-    (&mut stream).take(CHECK_LEN as u64 + 1).read_to_end(&mut received).await?;
-    if received == sent { Ok(()) } else { Err(EchoError::Mismatch) }
+    (&mut stream)
+        .take(CHECK_LEN as u64 + 1)
+        .read_to_end(&mut received)
+        .await?;
+    if received == sent {
+        Ok(())
+    } else {
+        Err(EchoError::Mismatch)
+    }
 }

@@ -67,8 +67,14 @@ pub async fn measure_throughput(
         send_zeros(&mut stream).await?;
         let bytes = stream.read_u64().await?;
         let micros = stream.read_u64().await?;
-        let outbound = TransferMeasurement { bytes, elapsed: Duration::from_micros(micros) };
-        Ok::<_, io::Error>(LinkThroughput { outbound, inbound: receive_zeros(&mut stream).await? })
+        let outbound = TransferMeasurement {
+            bytes,
+            elapsed: Duration::from_micros(micros),
+        };
+        Ok::<_, io::Error>(LinkThroughput {
+            outbound,
+            inbound: receive_zeros(&mut stream).await?,
+        })
     };
     timeout(THROUGHPUT_TIMEOUT, test).await?
 }
@@ -85,7 +91,9 @@ pub async fn serve_throughput(
     let test = async {
         let received = receive_zeros(&mut AsyncReadExt::chain(read_buf, &mut stream)).await?;
         stream.write_u64(received.bytes).await?;
-        stream.write_u64(received.elapsed.as_micros() as u64).await?;
+        stream
+            .write_u64(received.elapsed.as_micros() as u64)
+            .await?;
         send_zeros(&mut stream).await?;
         stream.shutdown().await
     };
@@ -110,14 +118,22 @@ async fn receive_zeros(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Tran
     let mut bytes = 0;
     while bytes <= MAX_BYTES {
         let length = stream.read(&mut buffer).await?;
-        let last = *buffer[..length].last().ok_or(io::ErrorKind::UnexpectedEof)?;
+        let last = *buffer[..length]
+            .last()
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         let start = start.get_or_insert_with(Instant::now);
         bytes += length as u64;
         if last == END_MARKER {
-            return Ok(TransferMeasurement { bytes: bytes - 1, elapsed: start.elapsed() });
+            return Ok(TransferMeasurement {
+                bytes: bytes - 1,
+                elapsed: start.elapsed(),
+            });
         }
     }
-    Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent more than 64 MiB"))
+    Err(io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the peer sent more than 64 MiB",
+    ))
 }
 
 #[cfg(test)]
@@ -129,11 +145,14 @@ mod tests {
     #[tokio::test]
     async fn both_directions_are_measured_and_bounded() {
         let (agent, gateway) = duplex(1 << 20);
-        let (measured, served) = tokio::join!(measure_throughput(agent), serve_throughput(gateway, &[]));
+        let (measured, served) =
+            tokio::join!(measure_throughput(agent), serve_throughput(gateway, &[]));
         served.unwrap();
         let LinkThroughput { outbound, inbound } = measured.unwrap();
         assert!(
-            [outbound, inbound].iter().all(|one| (1..=MAX_BYTES).contains(&one.bytes)),
+            [outbound, inbound]
+                .iter()
+                .all(|one| (1..=MAX_BYTES).contains(&one.bytes)),
             "{outbound:?} {inbound:?}"
         );
 

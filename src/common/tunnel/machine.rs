@@ -120,7 +120,13 @@ struct DrainState {
 
 impl Tunnel {
     /// Creates a tunnel with its hello queued for sending. `budget` must be exclusive to this tunnel.
-    pub fn new(config: Config, role: TunnelRole, mut hello: Hello, budget: Budget, now: Instant) -> Self {
+    pub fn new(
+        config: Config,
+        role: TunnelRole,
+        mut hello: Hello,
+        budget: Budget,
+        now: Instant,
+    ) -> Self {
         hello.window = config.initial_window;
         hello.max_frame = config.max_frame;
         if config.max_bulk_connections > 0 && !config.resume_timeout.is_zero() {
@@ -192,7 +198,11 @@ impl Tunnel {
 
     /// The peer's health. An ended tunnel is always `Dead`.
     pub fn liveness(&self) -> Liveness {
-        if self.is_ended() { Liveness::Dead } else { self.keepalive.liveness() }
+        if self.is_ended() {
+            Liveness::Dead
+        } else {
+            self.keepalive.liveness()
+        }
     }
 
     /// The smoothed round-trip time, or `None` before the first pong.
@@ -207,7 +217,9 @@ impl Tunnel {
 
     /// Whether the tunnel carries a resource session.
     pub fn has_resource_session(&self) -> bool {
-        self.sessions.values().any(|entry| entry.kind == SessionKind::Resource)
+        self.sessions
+            .values()
+            .any(|entry| entry.kind == SessionKind::Resource)
     }
 
     /// The number of opens that are not acknowledged yet.
@@ -237,7 +249,9 @@ impl Tunnel {
 
     /// Whether the tunnel has ended, but this session's data all arrived and can still be read.
     pub fn is_readable_after_close(&self, id: u64) -> bool {
-        self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded)
+        self.sessions
+            .get(&id)
+            .is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded)
     }
 
     /// Whether the tunnel has nothing left to send, so that the connection can be closed.
@@ -247,7 +261,8 @@ impl Tunnel {
 
     fn create_session(&mut self, id: u64, kind: SessionKind, phase: SessionPhase) {
         let send_window = self.peer.map_or(0, |peer| peer.window);
-        let session = SessionBuffers::new(send_window, self.config.initial_window, self.budget.clone());
+        let session =
+            SessionBuffers::new(send_window, self.config.initial_window, self.budget.clone());
         self.insert_session(id, SessionEntry::new(session, kind, phase));
     }
 
@@ -264,7 +279,9 @@ impl Tunnel {
 
     /// Changes a session's phase, and updates the counters and deadlines that depend on it.
     fn set_phase(&mut self, id: u64, phase: SessionPhase) {
-        let Some(entry) = self.sessions.get_mut(&id) else { return };
+        let Some(entry) = self.sessions.get_mut(&id) else {
+            return;
+        };
         let before = std::mem::replace(&mut entry.phase, phase);
         if let Some(deadline) = before.open_deadline() {
             self.open_deadlines.remove(&(deadline, id));
@@ -298,9 +315,14 @@ impl Tunnel {
 
     /// Removes a session once both directions have completed and the application has released it.
     fn remove_if_complete(&mut self, id: u64) {
-        if self.sessions.get(&id).is_some_and(|entry| entry.released && entry.session.is_complete()) {
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|entry| entry.released && entry.session.is_complete())
+        {
             if self.is_resumable && self.role == TunnelRole::Agent {
-                self.bundle_events.push(BundleEvent::Completed { session: id });
+                self.bundle_events
+                    .push(BundleEvent::Completed { session: id });
             }
             self.remove_session(id);
         }
@@ -308,13 +330,22 @@ impl Tunnel {
 
     /// Resets a session, and notifies both the peer and the application.
     fn reset_session(&mut self, id: u64, reason: ResetReason, detail: &str) {
-        self.lanes.push_control(Frame::Reset { session: id, reason, detail: detail.to_owned() });
+        self.lanes.push_control(Frame::Reset {
+            session: id,
+            reason,
+            detail: detail.to_owned(),
+        });
         self.remove_session(id);
         self.emit_reset(id, reason, detail, false);
     }
 
     fn emit_reset(&mut self, session: u64, reason: ResetReason, detail: &str, by_peer: bool) {
-        self.events.push_back(TunnelEvent::Reset { session, reason, detail: detail.to_owned(), by_peer });
+        self.events.push_back(TunnelEvent::Reset {
+            session,
+            reason,
+            detail: detail.to_owned(),
+            by_peer,
+        });
     }
 
     fn check_drained(&mut self) {
@@ -322,7 +353,8 @@ impl Tunnel {
             && self.resource_sessions == 0
         {
             drain.done = true;
-            self.events.push_back(TunnelEvent::Drained { reset_count: 0 });
+            self.events
+                .push_back(TunnelEvent::Drained { reset_count: 0 });
         }
     }
 
@@ -336,18 +368,23 @@ impl Tunnel {
             }
             return;
         }
-        self.phase = if send_close { TunnelPhase::Closing } else { TunnelPhase::Closed };
+        self.phase = if send_close {
+            TunnelPhase::Closing
+        } else {
+            TunnelPhase::Closed
+        };
         let is_protocol_error = reason == CloseReason::ProtocolError;
         for id in self.lanes.unsent_opens() {
             if let Some(entry) = self.sessions.get_mut(&id) {
                 entry.open_unsent = true;
             }
         }
-        self.lanes.clear_for_close(if send_close && !is_protocol_error {
-            MAX_FRAMES_BEFORE_CLOSE
-        } else {
-            0
-        });
+        self.lanes
+            .clear_for_close(if send_close && !is_protocol_error {
+                MAX_FRAMES_BEFORE_CLOSE
+            } else {
+                0
+            });
         let mut ids: Vec<u64> = self.sessions.keys().copied().collect();
         ids.sort_unstable();
         if self.is_bulk() {
@@ -365,7 +402,10 @@ impl Tunnel {
             self.events.push_back(TunnelEvent::Drained { reset_count });
         }
         if send_close {
-            self.lanes.push_control(Frame::Close { reason, detail: detail.to_owned() });
+            self.lanes.push_control(Frame::Close {
+                reason,
+                detail: detail.to_owned(),
+            });
         }
         let cause = reason.reset_reason();
         ids.retain(|id| self.sessions[id].phase != SessionPhase::TunnelEnded);
@@ -378,12 +418,20 @@ impl Tunnel {
             }
             self.emit_reset(session, cause, detail, false);
         }
-        self.events.push_back(TunnelEvent::Closed { reason, detail: detail.to_owned(), by_peer });
+        self.events.push_back(TunnelEvent::Closed {
+            reason,
+            detail: detail.to_owned(),
+            by_peer,
+        });
     }
 
     /// Schedules a credit for the session, if one is due and not scheduled yet.
     fn schedule_credit(&mut self, id: u64, now: Instant) {
-        let Some(entry) = self.sessions.get_mut(&id).filter(|entry| entry.phase == SessionPhase::Open) else {
+        let Some(entry) = self
+            .sessions
+            .get_mut(&id)
+            .filter(|entry| entry.phase == SessionPhase::Open)
+        else {
             return;
         };
         let due = entry.session.credit_due();
@@ -398,7 +446,8 @@ impl Tunnel {
             (CreditDue::No, CreditDue::Later) => {
                 entry.credit_scheduled = due;
                 self.delayed_credits.push(id);
-                self.credit_deadline.get_or_insert(now + self.config.credit_delay);
+                self.credit_deadline
+                    .get_or_insert(now + self.config.credit_delay);
             }
             _ => {}
         }
@@ -406,7 +455,13 @@ impl Tunnel {
 
     fn queue_open_rejection(&mut self, session: u64, result: OpenResult, detail: &str) {
         let detail = detail.to_owned();
-        self.lanes.push_control(Frame::OpenAck { session, result, window: 0, detail, preface: 0 });
+        self.lanes.push_control(Frame::OpenAck {
+            session,
+            result,
+            window: 0,
+            detail,
+            preface: 0,
+        });
     }
 }
 
@@ -427,6 +482,8 @@ impl Hasher for SessionIdHasher {
     }
 
     fn write_u64(&mut self, id: u64) {
-        self.0 = (self.0 ^ id).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26);
+        self.0 = (self.0 ^ id)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .rotate_left(26);
     }
 }

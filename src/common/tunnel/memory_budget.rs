@@ -65,11 +65,21 @@ impl Budget {
     pub(crate) fn try_reserve_growth(&self, bytes: usize) -> bool {
         let half = self.0.limit / 2;
         let add_within_limit = |grown: usize| grown.checked_add(bytes).filter(|sum| *sum <= half);
-        if self.held_bytes() >= half || self.0.grown.fetch_update(Relaxed, Relaxed, add_within_limit).is_err()
+        if self.held_bytes() >= half
+            || self
+                .0
+                .grown
+                .fetch_update(Relaxed, Relaxed, add_within_limit)
+                .is_err()
         {
             return false;
         }
-        if self.0.parent.as_ref().is_none_or(|parent| parent.try_reserve_growth(bytes)) {
+        if self
+            .0
+            .parent
+            .as_ref()
+            .is_none_or(|parent| parent.try_reserve_growth(bytes))
+        {
             return true;
         }
         self.0.grown.fetch_sub(bytes, Relaxed);
@@ -93,7 +103,12 @@ impl Budget {
     }
 
     fn build(limit: usize, parent: Option<Self>) -> Self {
-        Self(Arc::new(BudgetInner { limit, held: AtomicUsize::new(0), grown: AtomicUsize::new(0), parent }))
+        Self(Arc::new(BudgetInner {
+            limit,
+            held: AtomicUsize::new(0),
+            grown: AtomicUsize::new(0),
+            parent,
+        }))
     }
 }
 

@@ -31,7 +31,10 @@ pub fn offer() -> OpenRequest {
 
 /// Gateway: a request for a session that carries a connection from `source`.
 pub fn stream(source: String) -> OpenRequest {
-    OpenRequest { kind: SessionKind::Relay, ..OpenRequest::resource(source) }
+    OpenRequest {
+        kind: SessionKind::Relay,
+        ..OpenRequest::resource(source)
+    }
 }
 
 /// Agent: returns whether a relay session is an [`offer`] rather than a [`stream`].
@@ -59,5 +62,6 @@ pub async fn read_requested_peer(offer: &mut SessionStream) -> io::Result<u64> {
 
 /// Agent: returns whether a stream failed because this agent needs an admin's approval.
 pub fn is_approval_required(error: &io::Error) -> bool {
-    SessionError::from_io_error(error).is_some_and(|reset| reset.detail.starts_with(APPROVAL_REQUIRED))
+    SessionError::from_io_error(error)
+        .is_some_and(|reset| reset.detail.starts_with(APPROVAL_REQUIRED))
 }

@@ -55,8 +55,18 @@ impl RelayEndpoint for SessionStream {
 pub async fn relay(first: impl RelayEndpoint, second: SessionStream) -> RelayOutcome {
     let both = async {
         tokio::try_join!(
-            copy(&first, &second, RelayOutcome::FirstReset, RelayOutcome::SecondReset),
-            copy(&second, &first, RelayOutcome::SecondReset, RelayOutcome::FirstReset)
+            copy(
+                &first,
+                &second,
+                RelayOutcome::FirstReset,
+                RelayOutcome::SecondReset
+            ),
+            copy(
+                &second,
+                &first,
+                RelayOutcome::SecondReset,
+                RelayOutcome::FirstReset
+            )
         )
         .map_or_else(|end| end, |_| RelayOutcome::Finished)
     };
@@ -82,7 +92,9 @@ async fn copy(
     let mut since_yield = 0;
     while let Some(bytes) = from.recv().await.map_err(on_source_error)? {
         since_yield += bytes.len();
-        to.send(bytes).await.map_err(|error| on_sink_error(to_session_error(&error)))?;
+        to.send(bytes)
+            .await
+            .map_err(|error| on_sink_error(to_session_error(&error)))?;
         if since_yield >= YIELD_AFTER_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;
@@ -99,9 +111,14 @@ async fn propagate_reset(reset: &SessionError, other: &SessionStream) {
 }
 
 fn to_session_error(error: &io::Error) -> SessionError {
-    let internal =
-        || SessionError { reason: ResetReason::Internal, detail: error.to_string(), by_peer: false };
-    SessionError::from_io_error(error).cloned().unwrap_or_else(internal)
+    let internal = || SessionError {
+        reason: ResetReason::Internal,
+        detail: error.to_string(),
+        by_peer: false,
+    };
+    SessionError::from_io_error(error)
+        .cloned()
+        .unwrap_or_else(internal)
 }
 
 #[cfg(test)]

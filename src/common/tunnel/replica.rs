@@ -56,10 +56,16 @@ impl TunnelRoute {
     /// Decides what the gateway `own` does with an upgrade request that has these headers. The first selector
     /// that rules out `own` applies. Invalid selectors are ignored.
     pub fn for_request(headers: &HeaderMap, own: GatewayId) -> Self {
-        let lines = headers.get_all(HEADER).into_iter().filter_map(|value| value.to_str().ok());
-        let mut routes =
-            lines.flat_map(|line| line.split(',')).map(|text| GatewaySelector::parse(text).route(own));
-        routes.find(|route| *route != Self::Accept).unwrap_or(Self::Accept)
+        let lines = headers
+            .get_all(HEADER)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok());
+        let mut routes = lines
+            .flat_map(|line| line.split(','))
+            .map(|text| GatewaySelector::parse(text).route(own));
+        routes
+            .find(|route| *route != Self::Accept)
+            .unwrap_or(Self::Accept)
     }
 }
 
@@ -75,7 +81,11 @@ impl GatewaySelector {
     }
 
     fn parse(text: &str) -> Self {
-        match text.trim().split_once('=').map(|(kind, id)| (kind, id.parse())) {
+        match text
+            .trim()
+            .split_once('=')
+            .map(|(kind, id)| (kind, id.parse()))
+        {
             Some(("prefer", Ok(id))) => Self::Prefer(id),
             Some(("only", Ok(id))) => Self::Only(id, 0),
             Some(("except", Ok(id))) => Self::Except(id),
@@ -107,12 +117,17 @@ impl GatewaySelector {
     }
 
     fn route(self, own: GatewayId) -> TunnelRoute {
-        let forward =
-            |id, or_accept| GatewayId::from_number(id).map(|to| TunnelRoute::Forward { to, or_accept });
+        let forward = |id, or_accept| {
+            GatewayId::from_number(id).map(|to| TunnelRoute::Forward { to, or_accept })
+        };
         match self {
             Self::Except(id) if id == own.number() => TunnelRoute::Decline,
-            Self::Prefer(id) if id != own.number() => forward(id, true).unwrap_or(TunnelRoute::Accept),
-            Self::Only(id, _) if id != own.number() => forward(id, false).unwrap_or(TunnelRoute::Decline),
+            Self::Prefer(id) if id != own.number() => {
+                forward(id, true).unwrap_or(TunnelRoute::Accept)
+            }
+            Self::Only(id, _) if id != own.number() => {
+                forward(id, false).unwrap_or(TunnelRoute::Decline)
+            }
             _ => TunnelRoute::Accept,
         }
     }
@@ -133,7 +148,8 @@ pub async fn resume_sessions<F: Future<Output = ()>>(
     let key = (gateway.gateway_id, gateway.generation);
     loop {
         sleep(MIN_RESUME_DELAY + backoff.next_delay(rand::random())).await;
-        let is_wanted = std::mem::take(&mut may_have_missed_opens) || bundles.has_parked_resources(gateway);
+        let is_wanted =
+            std::mem::take(&mut may_have_missed_opens) || bundles.has_parked_resources(gateway);
         if !is_wanted || bundles.has_tunnel(gateway) || !bundles.resuming().insert(key) {
             return;
         }
@@ -157,13 +173,29 @@ mod tests {
             (GatewaySelector::Prefer(own.number()), TunnelRoute::Accept),
             (GatewaySelector::Only(own.number(), 0), TunnelRoute::Accept),
             (GatewaySelector::Except(own.number()), TunnelRoute::Decline),
-            (GatewaySelector::Prefer(other.number()), TunnelRoute::Forward { to: other, or_accept: true }),
-            (GatewaySelector::Only(other.number(), 2), TunnelRoute::Forward { to: other, or_accept: false }),
+            (
+                GatewaySelector::Prefer(other.number()),
+                TunnelRoute::Forward {
+                    to: other,
+                    or_accept: true,
+                },
+            ),
+            (
+                GatewaySelector::Only(other.number(), 2),
+                TunnelRoute::Forward {
+                    to: other,
+                    or_accept: false,
+                },
+            ),
             (GatewaySelector::Except(other.number()), TunnelRoute::Accept),
         ] {
             let mut headers = GatewaySelector::Except(3).to_headers();
             selector.append_to(&mut headers);
-            assert_eq!(TunnelRoute::for_request(&headers, own), route, "{selector:?}");
+            assert_eq!(
+                TunnelRoute::for_request(&headers, own),
+                route,
+                "{selector:?}"
+            );
         }
     }
 }

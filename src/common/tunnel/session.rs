@@ -32,9 +32,17 @@ pub enum SessionViolation {
     #[error("received data after the end of the stream at offset {fin}")]
     AfterFin { fin: u64 },
     #[error("invalid flow control credit of {consumed} bytes ({acked} acknowledged, {sent} sent)")]
-    Credit { consumed: u64, acked: u64, sent: u64 },
+    Credit {
+        consumed: u64,
+        acked: u64,
+        sent: u64,
+    },
     #[error("invalid resume offset {received} ({acked} acknowledged, {sent} sent)")]
-    Resume { received: u64, acked: u64, sent: u64 },
+    Resume {
+        received: u64,
+        acked: u64,
+        sent: u64,
+    },
     #[error("data that is out of order has more than {max} fragments")]
     Fragments { max: usize },
 }
@@ -50,7 +58,11 @@ pub struct SessionBuffers {
 impl SessionBuffers {
     /// Creates a session that may send `send_window` bytes and receive `recv_window` bytes before any credit.
     pub fn new(send_window: u32, recv_window: u32, budget: Budget) -> Self {
-        Self { send: SendSide::new(send_window), recv: RecvSide::new(recv_window), budget }
+        Self {
+            send: SendSide::new(send_window),
+            recv: RecvSide::new(recv_window),
+            budget,
+        }
     }
 
     pub(crate) fn budget(&self) -> &Budget {
@@ -115,7 +127,11 @@ impl SessionBuffers {
         self.send.next_fin()
     }
 
-    pub(crate) fn handle_credit(&mut self, consumed: u64, window: u32) -> Result<(), SessionViolation> {
+    pub(crate) fn handle_credit(
+        &mut self,
+        consumed: u64,
+        window: u32,
+    ) -> Result<(), SessionViolation> {
         let freed = self.send.handle_credit(consumed, window)?;
         self.budget.release(freed);
         Ok(())
@@ -126,7 +142,11 @@ impl SessionBuffers {
         self.send.open_window(0, window);
     }
 
-    pub(crate) fn handle_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), SessionViolation> {
+    pub(crate) fn handle_data(
+        &mut self,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), SessionViolation> {
         let count = bytes.len();
         self.recv.handle_data(offset, bytes)?;
         self.budget.charge(count);
@@ -154,7 +174,11 @@ impl SessionBuffers {
     }
 
     /// Buffers data from a bulk connection. Only [`Self::reassemble`] makes it readable.
-    pub(crate) fn handle_bulk_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), SessionViolation> {
+    pub(crate) fn handle_bulk_data(
+        &mut self,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), SessionViolation> {
         self.buffer_data(offset, bytes, self.recv.max_fragments())
     }
 
@@ -217,7 +241,12 @@ impl SessionBuffers {
     }
 
     /// Returns the `consumed` and `window` fields of the next credit frame.
-    pub(crate) fn next_credit(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32) -> (u64, u32) {
+    pub(crate) fn next_credit(
+        &mut self,
+        now: Instant,
+        rtt: Option<Duration>,
+        max_window: u32,
+    ) -> (u64, u32) {
         self.recv.next_credit(now, rtt, max_window, &self.budget)
     }
 
@@ -270,7 +299,8 @@ impl SessionBuffers {
 
 impl Drop for SessionBuffers {
     fn drop(&mut self) {
-        self.budget.release(self.send.held_bytes() + self.recv.held_bytes());
+        self.budget
+            .release(self.send.held_bytes() + self.recv.held_bytes());
         self.budget.release_growth(self.recv.window_growth());
     }
 }

@@ -44,8 +44,15 @@ pub struct ShaperPair {
 
 impl Default for Shaper {
     fn default() -> Self {
-        let state = ShaperState { queue: FairQueue::new(Instant::now().into_std()), timer: None };
-        Self { is_limited: AtomicBool::new(false), state: Mutex::new(state), rearm: Notify::new() }
+        let state = ShaperState {
+            queue: FairQueue::new(Instant::now().into_std()),
+            timer: None,
+        };
+        Self {
+            is_limited: AtomicBool::new(false),
+            state: Mutex::new(state),
+            rearm: Notify::new(),
+        }
     }
 }
 
@@ -60,12 +67,17 @@ impl Shaper {
 
     /// Returns the usage since the last call. Nothing is counted while there is no limit.
     pub fn take_usage(&self) -> QueueUsage {
-        self.state.lock().queue.take_usage(Instant::now().into_std())
+        self.state
+            .lock()
+            .queue
+            .take_usage(Instant::now().into_std())
     }
 
     /// Grants the requests that are due, and makes sure that the timer task grants the others.
     fn grant_and_arm(self: &Arc<Self>, state: &mut ShaperState) {
-        let Some(deadline) = state.grant_due() else { return };
+        let Some(deadline) = state.grant_due() else {
+            return;
+        };
         match state.timer {
             Some(armed) if armed <= deadline => return,
             Some(_) => self.rearm.notify_one(),
@@ -91,7 +103,9 @@ impl ShaperState {
     /// Wakes the sessions whose turn has come. Returns when the next one is due.
     fn grant_due(&mut self) -> Option<Instant> {
         let now = Instant::now().into_std();
-        std::iter::from_fn(|| self.queue.dequeue(now)).flatten().for_each(Waker::wake);
+        std::iter::from_fn(|| self.queue.dequeue(now))
+            .flatten()
+            .for_each(Waker::wake);
         self.queue.next_deadline().map(Instant::from_std)
     }
 }
@@ -116,11 +130,16 @@ struct FlowState {
 
 impl ShapedFlow {
     pub(crate) fn new(stages: [Arc<Shaper>; 2]) -> Self {
-        Self { stages, state: Mutex::default() }
+        Self {
+            stages,
+            state: Mutex::default(),
+        }
     }
 
     pub(crate) fn is_limited(&self) -> bool {
-        self.stages.iter().any(|stage| stage.is_limited.load(Relaxed))
+        self.stages
+            .iter()
+            .any(|stage| stage.is_limited.load(Relaxed))
     }
 
     /// Waits for the flow's turn to transfer some of `wanted` bytes, which must not be 0. Returns how many it
@@ -141,9 +160,16 @@ impl ShapedFlow {
             let mut state = shaper.state.lock();
             let ticket = ticket.take().unwrap_or_else(|| {
                 // An earlier stage must not be charged for more than a later one grants.
-                let later = self.stages[stage + 1..].iter().map(|next| next.state.lock().queue.quantum());
+                let later = self.stages[stage + 1..]
+                    .iter()
+                    .map(|next| next.state.lock().queue.quantum());
                 len = later.fold(len.min(state.queue.quantum()), u64::min);
-                let ticket = state.queue.enqueue(&mut flow.tags[stage], len, None, Instant::now().into_std());
+                let ticket = state.queue.enqueue(
+                    &mut flow.tags[stage],
+                    len,
+                    None,
+                    Instant::now().into_std(),
+                );
                 shaper.grant_and_arm(&mut state);
                 ticket
             });

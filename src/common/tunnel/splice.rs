@@ -99,7 +99,9 @@ async fn run_splice(
         reset_on_close(&socket, session.id());
     }
     let end = match copy_bidirectional(&session, &mut socket).await {
-        SpliceOutcome::Session(reset) if reset.reason == ResetReason::Retired => SpliceOutcome::Finished,
+        SpliceOutcome::Session(reset) if reset.reason == ResetReason::Retired => {
+            SpliceOutcome::Finished
+        }
         end => end,
     };
     match &end {
@@ -116,7 +118,11 @@ async fn run_splice(
             session.reset(on_socket_loss, &detail);
         }
     }
-    SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
+    SpliceReport {
+        to_socket: meter.received(),
+        from_socket: meter.sent(),
+        end,
+    }
 }
 
 /// Makes closing the socket send a TCP reset, so that its peer cannot mistake an abort for EOF.
@@ -129,7 +135,10 @@ fn reset_on_close(socket: &TcpStream, session: u64) {
 /// Whether a session was reset because the socket at the other end of the tunnel failed. The caller or target
 /// on that socket may have sent an error message first.
 const fn is_remote_socket_failure(reason: ResetReason) -> bool {
-    matches!(reason, ResetReason::TargetReset | ResetReason::CallerDisconnected)
+    matches!(
+        reason,
+        ResetReason::TargetReset | ResetReason::CallerDisconnected
+    )
 }
 
 /// Runs both directions until they have closed or one side fails. Futures that are needed only at the end of
@@ -211,11 +220,18 @@ async fn copy_from_socket(
     let mut read_size = MIN_READ_SIZE;
     let mut short_read = ShortReadGuard::new();
     loop {
-        match short_read.readable(socket.as_ref()).await.map_err(SpliceOutcome::Socket)? {
+        match short_read
+            .readable(socket.as_ref())
+            .await
+            .map_err(SpliceOutcome::Socket)?
+        {
             ReadWakeup::Readable => {}
             ReadWakeup::Data(bytes) if bytes.is_empty() => return finish(),
             ReadWakeup::Data(bytes) => {
-                session.send_bytes(bytes).await.map_err(outcome_from_send_error)?;
+                session
+                    .send_bytes(bytes)
+                    .await
+                    .map_err(outcome_from_send_error)?;
                 continue;
             }
         }
@@ -243,7 +259,10 @@ async fn copy_from_socket(
                 read_size = (read_size / 2).max(MIN_READ_SIZE);
             }
         }
-        session.send_bytes(buffer.freeze()).await.map_err(outcome_from_send_error)?;
+        session
+            .send_bytes(buffer.freeze())
+            .await
+            .map_err(outcome_from_send_error)?;
     }
 }
 
@@ -266,7 +285,11 @@ async fn try_read(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::
 async fn copy_to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), SpliceOutcome> {
     let mut since_yield = 0;
     let mut chunks = VecDeque::new();
-    while session.recv_many(MAX_WRITE_SIZE, &mut chunks).await.map_err(SpliceOutcome::Session)? {
+    while session
+        .recv_many(MAX_WRITE_SIZE, &mut chunks)
+        .await
+        .map_err(SpliceOutcome::Session)?
+    {
         since_yield += write_all(&mut chunks, |cx, slices| poll_write(socket, cx, slices))
             .await
             .map_err(SpliceOutcome::Socket)?;
@@ -279,15 +302,23 @@ async fn copy_to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(
     }
     // An already closed socket is not an error, because all of its data was written.
     match SockRef::from(socket).shutdown(Shutdown::Write) {
-        Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceOutcome::Socket(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotConnected => {
+            Err(SpliceOutcome::Socket(error))
+        }
         _ => Ok(()),
     }
 }
 
-fn poll_write(socket: &TcpStream, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+fn poll_write(
+    socket: &TcpStream,
+    cx: &mut Context<'_>,
+    slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
     loop {
         match socket.try_write_vectored(slices) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready!(socket.poll_write_ready(cx))?,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                ready!(socket.poll_write_ready(cx))?
+            }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             written => return Poll::Ready(written),
         }
@@ -337,7 +368,9 @@ async fn wait_for_socket_error(socket: &TcpStream) -> io::Error {
             Ok(Some(error)) | Err(error) => return error,
             // A spurious wakeup: clear the readiness and wait again.
             Ok(None) => {
-                let _ = socket.try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+                let _ = socket.try_io(Interest::ERROR, || {
+                    Err::<(), _>(io::ErrorKind::WouldBlock.into())
+                });
             }
         }
     }

@@ -66,7 +66,11 @@ pub enum WebSocketError {
 
 /// Appends the header of an unfragmented frame with `len` bytes of payload.
 pub fn encode_header(side: WebSocketSide, opcode: Opcode, len: usize, out: &mut BytesMut) {
-    let mask_bit = if side == WebSocketSide::Client { 0x80 } else { 0 };
+    let mask_bit = if side == WebSocketSide::Client {
+        0x80
+    } else {
+        0
+    };
     out.put_u8(0x80 | opcode as u8);
     match len {
         0..=125 => out.put_u8(mask_bit | len as u8),

@@ -44,14 +44,20 @@ const MAX_UNSENT_PONGS: u8 = 32;
 /// has nothing to send before the ClientHello.
 pub fn open(stream: TlsStream, read_buf: &[u8], side: WebSocketSide) -> io::Result<Transport> {
     if !read_buf.is_empty() {
-        return Err(invalid_data("unexpected data after the WebSocket handshake"));
+        return Err(invalid_data(
+            "unexpected data after the WebSocket handshake",
+        ));
     }
     let limits = Limits::default().max_payload_len(Some(MAX_MESSAGE_SIZE));
     let messages = match side {
         WebSocketSide::Client => ClientBuilder::new().limits(limits).take_over(stream),
         WebSocketSide::Server => ServerBuilder::new().limits(limits).serve(stream),
     };
-    Ok(Transport::Layered(Box::new(WebSocketBytes { messages, unread: Bytes::new(), unsent_pongs: 0 })))
+    Ok(Transport::Layered(Box::new(WebSocketBytes {
+        messages,
+        unread: Bytes::new(),
+        unsent_pongs: 0,
+    })))
 }
 
 #[derive(Debug)]
@@ -72,7 +78,9 @@ impl WebSocketBytes {
     /// Waits until `unread` has data or the stream has ended.
     fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
-            let Some(message) = ready!(self.messages.poll_next_unpin(cx)) else { break };
+            let Some(message) = ready!(self.messages.poll_next_unpin(cx)) else {
+                break;
+            };
             let message = message.map_err(to_io_error)?;
             if message.is_binary() {
                 self.unread = message.into_payload().into();
@@ -91,7 +99,11 @@ impl WebSocketBytes {
 }
 
 impl AsyncRead for WebSocketBytes {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_read_ready(cx))?;
         let count = this.unread.len().min(out.remaining());
@@ -106,11 +118,17 @@ impl AsyncRead for WebSocketBytes {
 }
 
 impl AsyncWrite for WebSocketBytes {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let mut messages = Pin::new(&mut self.get_mut().messages);
         ready!(messages.as_mut().poll_ready(cx)).map_err(to_io_error)?;
         let count = bytes.len().min(MAX_MESSAGE_SIZE);
-        messages.start_send(Message::binary(bytes[..count].to_vec())).map_err(to_io_error)?;
+        messages
+            .start_send(Message::binary(bytes[..count].to_vec()))
+            .map_err(to_io_error)?;
         Poll::Ready(Ok(count))
     }
 
@@ -133,7 +151,9 @@ impl AsyncWrite for WebSocketBytes {
 fn to_io_error(error: Error) -> io::Error {
     match error {
         Error::Io(error) => error,
-        Error::AlreadyClosed => io::Error::new(io::ErrorKind::BrokenPipe, "the WebSocket was closed"),
+        Error::AlreadyClosed => {
+            io::Error::new(io::ErrorKind::BrokenPipe, "the WebSocket was closed")
+        }
         error => io::Error::new(io::ErrorKind::InvalidData, error),
     }
 }

@@ -9,7 +9,9 @@ use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
-use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext, peers::forward::FanoutContext};
+use crate::{
+    audit::AuditRecorder, auth::Actor, context::AdminContext, peers::forward::FanoutContext,
+};
 
 pub(crate) mod access_choice;
 pub(crate) mod config_editor;

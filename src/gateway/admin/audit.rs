@@ -26,7 +26,10 @@ impl ApiState {
         outcome: Result<(), &str>,
     ) {
         let from = audit_writer::client_address().map(|caller| caller.ip());
-        let is_uncertain = details.changes.iter().any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
+        let is_uncertain = details
+            .changes
+            .iter()
+            .any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
         let has_effect = outcome.is_ok() || details.has_commit || is_uncertain;
         if outcome.is_err()
             && !details.has_commit
@@ -37,15 +40,28 @@ impl ApiState {
         }
         // An error is written for its user, and may name anything in that user's scope. So a narrower scope sees
         // a failed request only if it may have changed something there.
-        let scope = details.scope.as_ref().filter(|_| has_effect).unwrap_or(&user.scope);
+        let scope = details
+            .scope
+            .as_ref()
+            .filter(|_| has_effect)
+            .unwrap_or(&user.scope);
         let (customer, group) = audit_writer::scope_ids(Some(scope));
         let entry = AuditRecord {
             actor_id: user.id.to_string(),
             changes: details.changes,
             customer,
             group,
-            source: if has_effect { String::new() } else { user.id.to_string() },
-            ..audit_writer::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
+            source: if has_effect {
+                String::new()
+            } else {
+                user.id.to_string()
+            },
+            ..audit_writer::new_entry(
+                &user.label(),
+                action,
+                subject,
+                outcome.err().unwrap_or("ok"),
+            )
         };
         if let Some(tenant) = user.scope.tenant().filter(|_| has_effect) {
             self.quotas.charge_audit_entry(tenant, entry.size_bytes());
@@ -59,8 +75,8 @@ impl ApiState {
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can
     /// see the entry.
     pub(super) async fn audit_failed_sign_in(&self, method: &str, reason: &str) {
-        let Some(suppressed) =
-            audit_writer::client_address().and_then(|from| self.rate_limit_sign_in_audit(from.ip()))
+        let Some(suppressed) = audit_writer::client_address()
+            .and_then(|from| self.rate_limit_sign_in_audit(from.ip()))
         else {
             return;
         };

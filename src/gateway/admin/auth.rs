@@ -33,7 +33,9 @@ use warren_store::{
 use crate::{
     audit::AuditDetails,
     error::Problem,
-    limits::{api_quotas::REMOVAL_FACTOR, preauth_limits::ApiState, request_account::RequestAccount},
+    limits::{
+        api_quotas::REMOVAL_FACTOR, preauth_limits::ApiState, request_account::RequestAccount,
+    },
 };
 use method_table::MethodSpec;
 
@@ -61,7 +63,11 @@ impl Actor {
             role: UserRole::Admin,
             scope: Scope::All,
             created_s: 0,
-            token: UserToken { hash: [0; 32], created_s: 0, expires_s: None },
+            token: UserToken {
+                hash: [0; 32],
+                created_s: 0,
+                expires_s: None,
+            },
             previous_token: None,
             creator: None,
         })
@@ -83,11 +89,19 @@ impl Actor {
 pub(super) struct BodyReceived(pub(super) CancellationToken);
 
 /// Middleware that passes authorized requests on to the services and rejects all others.
-pub(super) async fn auth_middleware(State(state): State<ApiState>, request: Request, next: Next) -> Response {
+pub(super) async fn auth_middleware(
+    State(state): State<ApiState>,
+    request: Request,
+    next: Next,
+) -> Response {
     let Some(client) = request.extensions().get::<ClientInfo>().cloned() else {
         return reject(missing_address_error());
     };
-    with_client_address(client.address, Box::pin(authorize_and_serve(state, client, request, next))).await
+    with_client_address(
+        client.address,
+        Box::pin(authorize_and_serve(state, client, request, next)),
+    )
+    .await
 }
 
 async fn authorize_and_serve(
@@ -97,13 +111,21 @@ async fn authorize_and_serve(
     next: Next,
 ) -> Response {
     let method = method_name(request.uri()).to_owned();
-    if request.uri().path().starts_with(STANDARD_SERVICES_PREFIX) || method.starts_with("Enrollment/") {
+    if request.uri().path().starts_with(STANDARD_SERVICES_PREFIX)
+        || method.starts_with("Enrollment/")
+    {
         return serve_anonymous(&state, client.address.ip(), request, next).await;
     }
-    let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let header = request
+        .headers()
+        .get(AUTHORIZATION)
+        .and_then(|value| value.to_str().ok());
     let bearer = parse_bearer_token(header).map(str::to_owned);
-    let authorized =
-        with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(&state, &method, bearer.as_deref())).await;
+    let authorized = with_timeout(
+        UNAUTHENTICATED_TIMEOUT,
+        authorize(&state, &method, bearer.as_deref()),
+    )
+    .await;
     match authorized {
         Ok(user) => {
             client.auth_state.mark_authenticated(user.scope.tenant());
@@ -122,11 +144,17 @@ async fn authorize_and_serve(
 }
 
 /// Charges the current request to the user's tenant, unless that has been done. Call this before reading the body.
-pub(super) async fn admit(state: &ApiState, user: &UserRecord, method: &str) -> Result<(), Problem> {
+pub(super) async fn admit(
+    state: &ApiState,
+    user: &UserRecord,
+    method: &str,
+) -> Result<(), Problem> {
     let account = RequestAccount::current().filter(|account| !account.has_permit());
-    let (Some(account), Some(tenant), Some(spec)) =
-        (account, user.scope.tenant(), method_table::find_spec(method))
-    else {
+    let (Some(account), Some(tenant), Some(spec)) = (
+        account,
+        user.scope.tenant(),
+        method_table::find_spec(method),
+    ) else {
         return Ok(());
     };
     // Only the tenant's own admins have the reserve for removing access. Otherwise, a misused token could exhaust it.
@@ -148,15 +176,34 @@ async fn check_revocation_quota(
 ) -> Result<(), QuotaExceeded> {
     let quota = Quota::Revocations;
     let limit = state.context.registry.quotas().limit(tenant, quota);
-    let allowed = if spec.removes_access { limit * u64::from(REMOVAL_FACTOR) } else { limit };
+    let allowed = if spec.removes_access {
+        limit * u64::from(REMOVAL_FACTOR)
+    } else {
+        limit
+    };
     // Some changes, such as terminating a session, work without the store. Those that revoke will report its error.
-    let used = state.context.store.usage().measure(tenant, quota).await.unwrap_or(0);
-    if used < allowed { Ok(()) } else { Err(QuotaExceeded { quota, limit }) }
+    let used = state
+        .context
+        .store
+        .usage()
+        .measure(tenant, quota)
+        .await
+        .unwrap_or(0);
+    if used < allowed {
+        Ok(())
+    } else {
+        Err(QuotaExceeded { quota, limit })
+    }
 }
 
 /// Serves a method that needs no API token. A registration token is in the body, so the body must be read
 /// before the client is known.
-async fn serve_anonymous(state: &ApiState, from: IpAddr, mut request: Request, next: Next) -> Response {
+async fn serve_anonymous(
+    state: &ApiState,
+    from: IpAddr,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let ticket = state.anonymous_requests.admit(from);
     let received = BodyReceived::default();
     request.extensions_mut().insert(received.clone());
@@ -175,8 +222,15 @@ pub(super) async fn authorize_request(
     head: &Parts,
     method: &str,
 ) -> Result<(UserRecord, String), Problem> {
-    let client = head.extensions.get::<ClientInfo>().ok_or_else(missing_address_error)?;
-    let token = parse_bearer_token(head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()));
+    let client = head
+        .extensions
+        .get::<ClientInfo>()
+        .ok_or_else(missing_address_error)?;
+    let token = parse_bearer_token(
+        head.headers
+            .get(AUTHORIZATION)
+            .and_then(|value| value.to_str().ok()),
+    );
     let authorized = with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(state, method, token));
     let user = with_client_address(client.address, authorized).await;
     let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
@@ -189,47 +243,97 @@ pub(super) fn method_name(uri: &Uri) -> &str {
     uri.path().strip_prefix(API_PATH_PREFIX).unwrap_or_default()
 }
 
-async fn authorize(state: &ApiState, method: &str, bearer: Option<&str>) -> Result<UserRecord, Problem> {
+async fn authorize(
+    state: &ApiState,
+    method: &str,
+    bearer: Option<&str>,
+) -> Result<UserRecord, Problem> {
     let Some(bearer) = bearer else {
         let message = "authentication required; send the header `Authorization: Bearer TOKEN`";
-        return Err(Problem::new(Code::Unauthenticated, "missing_token", message));
+        return Err(Problem::new(
+            Code::Unauthenticated,
+            "missing_token",
+            message,
+        ));
     };
-    let is_well_formed = bearer.len() <= MAX_TOKEN_BYTES && bearer.starts_with(bearer_secret::PREFIX);
-    let owner =
-        if is_well_formed { state.tokens.find(&bearer_secret::hash_secret(bearer)).await? } else { None };
+    let is_well_formed =
+        bearer.len() <= MAX_TOKEN_BYTES && bearer.starts_with(bearer_secret::PREFIX);
+    let owner = if is_well_formed {
+        state
+            .tokens
+            .find(&bearer_secret::hash_secret(bearer))
+            .await?
+    } else {
+        None
+    };
     let found = match owner {
         // The lookup by hash reveals nothing about the token, and this comparison takes constant time.
-        Some(TokenOwner::User(user)) => {
-            user.matching_token_expiry(|hash| bearer_secret::matches_hash(bearer, hash)).zip(Some(user))
-        }
+        Some(TokenOwner::User(user)) => user
+            .matching_token_expiry(|hash| bearer_secret::matches_hash(bearer, hash))
+            .zip(Some(user)),
         Some(TokenOwner::Caller(_)) => {
-            state.audit_failed_sign_in("token", "caller token used with the admin API").await;
-            let message =
-                "caller tokens cannot be used with the admin API; use an API token issued to a user";
-            return Err(Problem::new(Code::PermissionDenied, "caller_token_not_allowed", message));
+            state
+                .audit_failed_sign_in("token", "caller token used with the admin API")
+                .await;
+            let message = "caller tokens cannot be used with the admin API; use an API token issued to a user";
+            return Err(Problem::new(
+                Code::PermissionDenied,
+                "caller_token_not_allowed",
+                message,
+            ));
         }
         None => None,
     };
     let Some((expires_s, user)) = found else {
         state.audit_failed_sign_in("token", "invalid token").await;
-        return Err(Problem::new(Code::Unauthenticated, "invalid_token", "invalid token"));
+        return Err(Problem::new(
+            Code::Unauthenticated,
+            "invalid_token",
+            "invalid token",
+        ));
     };
     if now_s() >= expires_s {
-        let action =
-            method_table::find_spec(method).map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
-        state.audit_user_action(&user, AuditDetails::default(), &action, "", Err("token expired")).await;
+        let action = method_table::find_spec(method)
+            .map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
+        state
+            .audit_user_action(
+                &user,
+                AuditDetails::default(),
+                &action,
+                "",
+                Err("token expired"),
+            )
+            .await;
         let message = format!("the token for user `{}` has expired", user.label());
-        return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
+        return Err(Problem::new(
+            Code::Unauthenticated,
+            "token_expired",
+            message,
+        ));
     }
     let Some(spec) = method_table::find_spec(method) else {
         let message = format!("unknown API method `{method}`");
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
-    let Some(denial) = spec.denial_reason(&user) else { return Ok(user) };
+    let Some(denial) = spec.denial_reason(&user) else {
+        return Ok(user);
+    };
     debug!(user = user.label(), method, "permission denied");
     let action = spec.audit_action();
-    state.audit_user_action(&user, AuditDetails::default(), &action, "", Err("permission denied")).await;
-    Err(Problem::new(Code::PermissionDenied, "permission_denied", denial))
+    state
+        .audit_user_action(
+            &user,
+            AuditDetails::default(),
+            &action,
+            "",
+            Err("permission denied"),
+        )
+        .await;
+    Err(Problem::new(
+        Code::PermissionDenied,
+        "permission_denied",
+        denial,
+    ))
 }
 
 /// Extracts the token from an `Authorization: Bearer` header value (RFC 6750, section 2.1).
@@ -239,14 +343,18 @@ pub(super) fn parse_bearer_token(header: Option<&str>) -> Option<&str> {
 }
 
 async fn respond_with_timeout(limit: Duration, future: impl Future<Output = Response>) -> Response {
-    timeout(limit, future).await.unwrap_or_else(|_| reject(timeout_error()))
+    timeout(limit, future)
+        .await
+        .unwrap_or_else(|_| reject(timeout_error()))
 }
 
 async fn with_timeout<T>(
     limit: Duration,
     future: impl Future<Output = Result<T, Problem>>,
 ) -> Result<T, Problem> {
-    timeout(limit, future).await.unwrap_or_else(|_| Err(timeout_error()))
+    timeout(limit, future)
+        .await
+        .unwrap_or_else(|_| Err(timeout_error()))
 }
 
 pub(super) fn missing_address_error() -> Problem {
@@ -265,5 +373,7 @@ fn reject(problem: Problem) -> Response {
 
 /// Encodes an error as a gRPC response.
 pub(super) fn error_response(problem: Problem) -> Response {
-    Status::from(problem).into_http::<Body>().map(axum::body::Body::new)
+    Status::from(problem)
+        .into_http::<Body>()
+        .map(axum::body::Body::new)
 }

@@ -6,8 +6,8 @@ use axum::{
     http::{
         HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{
-            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH, REFERRER_POLICY,
-            X_CONTENT_TYPE_OPTIONS,
+            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH,
+            REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
         },
     },
     response::{IntoResponse, Redirect, Response},
@@ -124,7 +124,10 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
     let index = render_index(sign_in_url.map(|url| ("login", url)).as_slice());
     let mut router = Router::new()
         .route("/console/", file_route(INDEX, index))
-        .route("/console/{*path}", any(async || (StatusCode::NOT_FOUND, "not found\n")));
+        .route(
+            "/console/{*path}",
+            any(async || (StatusCode::NOT_FOUND, "not found\n")),
+        );
     for path in ["/", "/console", "/console/index.html"] {
         router = router.route(path, get(async || Redirect::temporary("/console/")));
     }
@@ -140,12 +143,21 @@ pub(super) fn index_page_response(meta: &[(&str, &str)]) -> Response {
 }
 
 fn render_index(meta: &[(&str, &str)]) -> String {
-    let escape = |text: &str| text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;");
+    let escape = |text: &str| {
+        text.replace('&', "&amp;")
+            .replace('"', "&quot;")
+            .replace('<', "&lt;")
+    };
     let meta = meta.iter().map(|(name, content)| {
-        format!("  <meta name=\"warren-{name}\" content=\"{}\">\n</head>", escape(content))
+        format!(
+            "  <meta name=\"warren-{name}\" content=\"{}\">\n</head>",
+            escape(content)
+        )
     });
     let (_, index) = FILES[0];
-    meta.fold(index.to_owned(), |page, meta| page.replacen("</head>", &meta, 1))
+    meta.fold(index.to_owned(), |page, meta| {
+        page.replacen("</head>", &meta, 1)
+    })
 }
 
 /// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no content.
@@ -156,21 +168,35 @@ pub fn asset_route(name: &'static str) -> MethodRouter {
 
 /// Serves a static file with an entity tag. Browsers must revalidate it, because an upgrade changes it.
 pub fn file_route(name: &'static str, content: impl AsRef<str> + Into<Bytes>) -> MethodRouter {
-    let tag = format!("\"{:.22}\"", URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(content.as_ref())));
+    let tag = format!(
+        "\"{:.22}\"",
+        URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(content.as_ref()))
+    );
     let content: Bytes = content.into();
     get(move |headers: HeaderMap| async move {
         // A proxy that compresses the file makes the tag weak, which still matches (RFC 9110, section 13.1.2).
-        let mut lists = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+        let mut lists = headers
+            .get_all(IF_NONE_MATCH)
+            .iter()
+            .filter_map(|value| value.to_str().ok());
         let (status, body) = match lists.any(|list| list.contains(tag.as_str())) {
             true => (StatusCode::NOT_MODIFIED, Bytes::new()),
             false => (StatusCode::OK, content),
         };
-        (status, [(ETAG, tag)], static_response(name, body, "no-cache"))
+        (
+            status,
+            [(ETAG, tag)],
+            static_response(name, body, "no-cache"),
+        )
     })
 }
 
 /// Builds the response for a static file, with its content type and security headers.
-fn static_response(name: &str, content: impl IntoResponse, cache_control: &'static str) -> Response {
+fn static_response(
+    name: &str,
+    content: impl IntoResponse,
+    cache_control: &'static str,
+) -> Response {
     let content_type = match name.rsplit_once('.') {
         Some((_, "html")) => "text/html; charset=utf-8",
         Some((_, "css")) => "text/css; charset=utf-8",
@@ -205,17 +231,31 @@ mod tests {
     use super::*;
 
     async fn fetch(path: &str, tag: &str) -> Response {
-        let request = Request::get(path).header(IF_NONE_MATCH, tag).body(Body::empty()).unwrap();
+        let request = Request::get(path)
+            .header(IF_NONE_MATCH, tag)
+            .body(Body::empty())
+            .unwrap();
         router(None).oneshot(request).await.unwrap()
     }
 
     #[tokio::test]
     async fn unchanged_file_is_not_sent_again() {
-        let tag = fetch("/console/api.js", "").await.headers()[ETAG].to_str().unwrap().to_owned();
+        let tag = fetch("/console/api.js", "").await.headers()[ETAG]
+            .to_str()
+            .unwrap()
+            .to_owned();
         let unchanged = fetch("/console/api.js", &format!("\"other\", W/{tag}")).await;
         assert_eq!(unchanged.status(), StatusCode::NOT_MODIFIED);
-        assert!(to_bytes(unchanged.into_body(), usize::MAX).await.unwrap().is_empty());
-        assert_eq!(fetch("/console/main.js", &tag).await.status(), StatusCode::OK);
+        assert!(
+            to_bytes(unchanged.into_body(), usize::MAX)
+                .await
+                .unwrap()
+                .is_empty()
+        );
+        assert_eq!(
+            fetch("/console/main.js", &tag).await.status(),
+            StatusCode::OK
+        );
     }
 
     #[tokio::test]
@@ -226,8 +266,18 @@ mod tests {
     }
 
     fn list_files(dir: &Path) -> Vec<PathBuf> {
-        let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        paths.flat_map(|path| if path.is_dir() { list_files(&path) } else { vec![path] }).collect()
+        let paths = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        paths
+            .flat_map(|path| {
+                if path.is_dir() {
+                    list_files(&path)
+                } else {
+                    vec![path]
+                }
+            })
+            .collect()
     }
 
     #[test]
@@ -243,8 +293,14 @@ mod tests {
     #[test]
     fn meta_values_are_html_escaped() {
         let page = render_index(&[("problem", "\"><script>&"), ("login", "https://a/b")]);
-        assert!(page.contains(r#"<meta name="warren-problem" content="&quot;>&lt;script>&amp;">"#), "{page}");
-        assert!(page.contains(r#"<meta name="warren-login" content="https://a/b">"#), "{page}");
+        assert!(
+            page.contains(r#"<meta name="warren-problem" content="&quot;>&lt;script>&amp;">"#),
+            "{page}"
+        );
+        assert!(
+            page.contains(r#"<meta name="warren-login" content="https://a/b">"#),
+            "{page}"
+        );
         assert_eq!(FILES[0].0, INDEX);
     }
 }

@@ -8,7 +8,9 @@ use warren_control::runtime::Control;
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
-use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry, sessions::SessionLog};
+use warren_proxy::{
+    ingress::Ingress, peering::PeerGateways, registry::Registry, sessions::SessionLog,
+};
 use warren_store::Store;
 
 use crate::ApiThreads;

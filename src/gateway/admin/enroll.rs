@@ -16,8 +16,9 @@ use rand::Rng;
 use tonic::{Code, Request, Response};
 use tracing::{debug, info, warn};
 use warren_api::v1::{
-    ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest, EnrollResponse,
-    GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest, RenewResponse,
+    ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest,
+    EnrollResponse, GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest,
+    RenewResponse,
     discover_response::Peer,
     enrollment_server::{Enrollment, EnrollmentServer},
 };
@@ -34,8 +35,8 @@ use warren_core::{
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
-    AgentCsr, CaError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError, TokenKey,
-    service_account_token::ServiceAccountToken, verify_site_key_proof,
+    AgentCsr, CaError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError,
+    TokenKey, service_account_token::ServiceAccountToken, verify_site_key_proof,
 };
 use warren_proxy::{
     client::info::ClientInfo,
@@ -45,7 +46,9 @@ use warren_proxy::{
         SessionLog,
         traffic::{FailureSource, RecentFailure},
     },
-    tunnels::clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
+    tunnels::clone_detection::{
+        IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message,
+    },
 };
 use warren_store::{
     AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer,
@@ -118,7 +121,9 @@ impl EnrollmentService {
             tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
             service_accounts: ServiceAccountVerifier::new(context),
             audit_dedup: Mutex::new(RateLimit::new(AUDIT_DEDUP_INTERVAL, 1)),
-            rate_limit: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
+            rate_limit: Mutex::new(RateLimit::per_second(
+                context.config.limits.enrollments_per_second,
+            )),
         }
     }
 
@@ -140,7 +145,11 @@ impl EnrollmentService {
         Ok(())
     }
 
-    async fn enroll_agent(&self, params: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
+    async fn enroll_agent(
+        &self,
+        params: EnrollRequest,
+        from: SocketAddr,
+    ) -> Result<EnrollResponse, Problem> {
         if let Some(token) = ServiceAccountToken::parse(&params.token) {
             return Box::pin(self.enroll_pod(&token, &params, from)).await;
         }
@@ -152,12 +161,19 @@ impl EnrollmentService {
         Box::pin(self.check_agent_quota(&new_agent)).await?;
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the log.
         let actor = format!("token {}", claims.id);
-        let enrolled = match (self.store.agents().enroll(&new_agent, claims.id, now_s()).await?, expired) {
+        let enrolled = match (
+            self.store
+                .agents()
+                .enroll(&new_agent, claims.id, now_s())
+                .await?,
+            expired,
+        ) {
             (Ok(enrolled), _) => enrolled,
             (Err(_), Some(expired)) => return Err(self.record_rejected_token(&claims, expired)),
             (Err(rejection), None) => {
                 let problem = rejection_error(rejection);
-                self.audit_rejection(&actor, "enroll", new_agent.name.as_str(), &problem).await;
+                self.audit_rejection(&actor, "enroll", new_agent.name.as_str(), &problem)
+                    .await;
                 return Err(self.record_rejected_token(&claims, problem));
             }
         };
@@ -165,12 +181,19 @@ impl EnrollmentService {
             let subject = format!("{} {} from {}", enrolled.agent, new_agent.name, from.ip());
             if !enrolled.already_enrolled {
                 info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %new_agent.name, remote_addr = %from, "agent is awaiting approval");
-                audit_writer::write(&self.store, &actor, "agents.enroll", &subject, "awaiting approval")
-                    .await;
+                audit_writer::write(
+                    &self.store,
+                    &actor,
+                    "agents.enroll",
+                    &subject,
+                    "awaiting approval",
+                )
+                .await;
             }
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
-        self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from).await
+        self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from)
+            .await
     }
 
     /// Adds the rejection of a correctly signed token to its group's recent failures, and returns `problem`.
@@ -196,19 +219,33 @@ impl EnrollmentService {
         params: &EnrollRequest,
         from: SocketAddr,
     ) -> Result<EnrollResponse, Problem> {
-        let (group, rule) = self.service_accounts.authorize(token, &params.token, from).await?;
+        let (group, rule) = self
+            .service_accounts
+            .authorize(token, &params.token, from)
+            .await?;
         self.check_rate_limit(format!("{group} {}", rule.account), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(params, &request, group)?;
         Box::pin(self.check_agent_quota(&new_agent)).await?;
         let actor = service_accounts::audit_actor(token);
         let agents = self.store.agents();
-        match agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s()).await? {
-            Ok(enrolled) => self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from).await,
+        match agents
+            .enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s())
+            .await?
+        {
+            Ok(enrolled) => {
+                self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from)
+                    .await
+            }
             Err(rejection) => {
                 let problem = rejection_error(rejection);
-                self.audit_rejection(&actor, "enroll", &format!("{group} {}", new_agent.name), &problem)
-                    .await;
+                self.audit_rejection(
+                    &actor,
+                    "enroll",
+                    &format!("{group} {}", new_agent.name),
+                    &problem,
+                )
+                .await;
                 Err(problem)
             }
         }
@@ -222,13 +259,24 @@ impl EnrollmentService {
         actor: &str,
         from: SocketAddr,
     ) -> Result<EnrollResponse, Problem> {
-        let record =
-            self.store.agents().get(enrolled.agent).await?.ok_or_else(|| revoked_error(enrolled.agent))?;
+        let record = self
+            .store
+            .agents()
+            .get(enrolled.agent)
+            .await?
+            .ok_or_else(|| revoked_error(enrolled.agent))?;
         let (issued, bundle) = self.issue_certificate(request, &record).await?;
         let agent = enrolled.agent;
         let group = enrolled.group;
         info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
-        audit_writer::write(&self.store, actor, "agents.enroll", &format!("{agent} {name}"), "ok").await;
+        audit_writer::write(
+            &self.store,
+            actor,
+            "agents.enroll",
+            &format!("{agent} {name}"),
+            "ok",
+        )
+        .await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
@@ -242,11 +290,19 @@ impl EnrollmentService {
     /// Counts a request against the rate limit for its verified credential and source address. Fails if the
     /// limit is exceeded.
     fn check_rate_limit(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
-        if self.rate_limit.lock().admit((credential, client_source_address(from.ip())), Instant::now()) {
+        if self.rate_limit.lock().admit(
+            (credential, client_source_address(from.ip())),
+            Instant::now(),
+        ) {
             return Ok(());
         }
-        let message = "too many enrollment requests with this token or certificate; retry in a few seconds";
-        Err(Problem::new(Code::ResourceExhausted, "rate_limited", message))
+        let message =
+            "too many enrollment requests with this token or certificate; retry in a few seconds";
+        Err(Problem::new(
+            Code::ResourceExhausted,
+            "rate_limited",
+            message,
+        ))
     }
 
     /// Verifies a token's signature and returns its claims. For an expired token, also returns the error to
@@ -254,11 +310,18 @@ impl EnrollmentService {
     ///
     /// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token expires, and
     /// only the store has a record of that.
-    fn verify_token(&self, text: &str, now: SystemTime) -> Result<(TokenClaims, Option<Problem>), Problem> {
+    fn verify_token(
+        &self,
+        text: &str,
+        now: SystemTime,
+    ) -> Result<(TokenClaims, Option<Problem>), Problem> {
         match self.token_key.verify(text, now) {
             Ok(claims) => Ok((claims, None)),
             Err(TokenError::Expired { at }) => {
-                let claims = self.token_key.verify(text, at - Duration::from_secs(1)).map_err(token_error)?;
+                let claims = self
+                    .token_key
+                    .verify(text, at - Duration::from_secs(1))
+                    .map_err(token_error)?;
                 Ok((claims, Some(token_error(TokenError::Expired { at }))))
             }
             Err(error) => Err(token_error(error)),
@@ -278,13 +341,17 @@ impl EnrollmentService {
             let (agent, identity, _) = self.authenticate_agent(client, instance).await?;
             (
                 agent,
-                AgentCsr::parse(&params.csr).map_err(certificate_error)?.with_predecessor(&identity.serial),
+                AgentCsr::parse(&params.csr)
+                    .map_err(certificate_error)?
+                    .with_predecessor(&identity.serial),
             )
         };
         let (issued, bundle) = self.issue_certificate(request, &agent).await?;
         if is_late {
             let detail = "renewed an expired or unknown certificate, because the agent has its key";
-            self.tracker.report(IdentityEvent::RenewedLate, &agent, detail).await;
+            self.tracker
+                .report(IdentityEvent::RenewedLate, &agent, detail)
+                .await;
         }
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
@@ -305,10 +372,16 @@ impl EnrollmentService {
         if let Some(key) = verify_site_key_proof(&request.site_key_proof, agent.id)
             && key != agent.history.proven_site_key
         {
-            self.store.agents().set_proven_site_key(agent.id, &key).await?;
+            self.store
+                .agents()
+                .set_proven_site_key(agent.id, &key)
+                .await?;
             agent.history.proven_site_key = key;
         }
-        self.store.agents().set_peer_address(agent.id, &request.peer_address).await?;
+        self.store
+            .agents()
+            .set_peer_address(agent.id, &request.peer_address)
+            .await?;
         if !request.name.is_empty() {
             let name = parse_agent_name(&request.name)?;
             if name != agent.name {
@@ -318,7 +391,12 @@ impl EnrollmentService {
         }
         let first_join = match request.has_log {
             true => FirstJoin::Join(Vec::new()),
-            false => self.control.group(agent.group).plan_first_join(&agent).await?,
+            false => {
+                self.control
+                    .group(agent.group)
+                    .plan_first_join(&agent)
+                    .await?
+            }
         };
         let (epoch, log_holders) = match first_join {
             FirstJoin::Bootstrap(epoch) => (epoch, Vec::new()),
@@ -344,11 +422,19 @@ impl EnrollmentService {
             )
             .await;
         }
-        let other_agents =
-            self.store.agents().list_in_group(agent.group).await?.into_iter().filter(|other| {
+        let other_agents = self
+            .store
+            .agents()
+            .list_in_group(agent.group)
+            .await?
+            .into_iter()
+            .filter(|other| {
                 other.id != agent.id && !other.is_revoked() && !other.peer_address.is_empty()
             });
-        let peers = other_agents.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
+        let peers = other_agents.map(|other| Peer {
+            id: other.id.to_string(),
+            address: other.peer_address,
+        });
         Ok(DiscoverResponse {
             bootstrap,
             peers: peers.collect(),
@@ -370,11 +456,18 @@ impl EnrollmentService {
             return Err(cloned_error(agent.id));
         }
         self.store.agents().revoke(agent.id, now_s()).await?;
-        self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
+        self.registry
+            .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
         let subject = format!("{} {}", agent.id, agent.name);
-        audit_writer::write(&self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok")
-            .await;
+        audit_writer::write(
+            &self.store,
+            &format!("agent {}", agent.id),
+            "agents.leave",
+            &subject,
+            "ok",
+        )
+        .await;
         Ok(LeaveResponse {})
     }
 
@@ -385,11 +478,20 @@ impl EnrollmentService {
         client: &'c ClientInfo,
         instance: Option<AgentInstance>,
     ) -> Result<(AgentRecord, &'c PeerIdentity, IdentityAccess), Problem> {
-        let identity = client.identity.as_ref().map_err(|error| identity_error(error.clone()))?;
-        identity.check_validity(SystemTime::now()).map_err(identity_error)?;
+        let identity = client
+            .identity
+            .as_ref()
+            .map_err(|error| identity_error(error.clone()))?;
+        identity
+            .check_validity(SystemTime::now())
+            .map_err(identity_error)?;
         self.check_rate_limit(identity.agent.to_string(), client.address)?;
-        let agent =
-            self.store.agents().get(identity.agent).await?.filter(|agent| agent.group == identity.group);
+        let agent = self
+            .store
+            .agents()
+            .get(identity.agent)
+            .await?
+            .filter(|agent| agent.group == identity.group);
         let agent = agent.ok_or_else(|| unknown_agent_error(identity.agent))?;
         self.require_unrevoked(&agent)?;
         if agent.awaits_approval() {
@@ -421,7 +523,10 @@ impl EnrollmentService {
         client: &ClientInfo,
         result: Result<T, Problem>,
     ) -> RpcResult<T> {
-        let reason = result.as_ref().err().map_or("ok", |problem| &*problem.reason);
+        let reason = result
+            .as_ref()
+            .err()
+            .map_or("ok", |problem| &*problem.reason);
         metrics::count_enrollment_request(method, reason);
         if let Err(problem) = &result {
             if problem.reason != AWAITING_APPROVAL {
@@ -430,18 +535,29 @@ impl EnrollmentService {
             let agent = client.identity.as_ref().ok().map(|identity| identity.agent);
             debug!(remote_addr = %client.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
             if let Some(agent) = agent.filter(|_| problem.code == Code::PermissionDenied) {
-                self.audit_rejection(&format!("agent {agent}"), method, &agent.to_string(), problem).await;
+                self.audit_rejection(
+                    &format!("agent {agent}"),
+                    method,
+                    &agent.to_string(),
+                    problem,
+                )
+                .await;
             }
         }
         Ok(Response::new(result?))
     }
 
-    async fn audit_rejection(&self, actor: &str, method: &'static str, subject: &str, problem: &Problem) {
-        if self
-            .audit_dedup
-            .lock()
-            .admit((actor.to_owned(), method, problem.reason.to_string()), Instant::now())
-        {
+    async fn audit_rejection(
+        &self,
+        actor: &str,
+        method: &'static str,
+        subject: &str,
+        problem: &Problem,
+    ) {
+        if self.audit_dedup.lock().admit(
+            (actor.to_owned(), method, problem.reason.to_string()),
+            Instant::now(),
+        ) {
             let action = format!("agents.{method}");
             audit_writer::write(&self.store, actor, &action, subject, &problem.message).await;
         }
@@ -453,13 +569,26 @@ impl EnrollmentService {
         request: AgentCsr,
         agent: &AgentRecord,
     ) -> Result<(IssuedCertificate, String), Problem> {
-        let group = self.store.groups().get(agent.group).await?.ok_or_else(|| revoked_error(agent.id))?;
+        let group = self
+            .store
+            .groups()
+            .get(agent.group)
+            .await?
+            .ok_or_else(|| revoked_error(agent.id))?;
         let attributes = CertificateAttributes::new(&group, agent).to_string();
-        let request = request.with_predecessor(&agent.serial).with_attributes(attributes);
+        let request = request
+            .with_predecessor(&agent.serial)
+            .with_attributes(attributes);
         let authority = self.ca.current();
         let issue = |request: &AgentCsr| {
             authority
-                .issue_agent(request, agent.group, agent.id, SystemTime::now(), self.certificate_lifetime)
+                .issue_agent(
+                    request,
+                    agent.group,
+                    agent.id,
+                    SystemTime::now(),
+                    self.certificate_lifetime,
+                )
                 .map_err(certificate_error)
         };
         let mut issued = issue(&request)?;
@@ -489,12 +618,16 @@ impl EnrollmentService {
 impl Enrollment for EnrollmentService {
     async fn get_ca(&self, request: Request<GetCaRequest>) -> RpcResult<GetCaResponse> {
         mark_received_and_identify(&request)?;
-        Ok(Response::new(GetCaResponse { certificates: self.ca.current().current_and_former_roots_pem() }))
+        Ok(Response::new(GetCaResponse {
+            certificates: self.ca.current().current_and_former_roots_pem(),
+        }))
     }
 
     async fn enroll(&self, request: Request<EnrollRequest>) -> RpcResult<EnrollResponse> {
         let client = mark_received_and_identify(&request)?;
-        let result = self.enroll_agent(request.into_inner(), client.address).await;
+        let result = self
+            .enroll_agent(request.into_inner(), client.address)
+            .await;
         self.record_and_respond("enroll", &client, result).await
     }
 
@@ -502,8 +635,13 @@ impl Enrollment for EnrollmentService {
         let client = mark_received_and_identify(&request)?;
         let instance = agent_instance(&request);
         // A certificate grants nothing by itself, because every connection checks for revocation.
-        let result =
-            with_cached_reads(Box::pin(Self::renew(self, request.into_inner(), &client, instance))).await;
+        let result = with_cached_reads(Box::pin(Self::renew(
+            self,
+            request.into_inner(),
+            &client,
+            instance,
+        )))
+        .await;
         self.record_and_respond("renew", &client, result).await
     }
 
@@ -523,7 +661,9 @@ impl Enrollment for EnrollmentService {
     async fn discover(&self, request: Request<DiscoverRequest>) -> RpcResult<DiscoverResponse> {
         let client = mark_received_and_identify(&request)?;
         let instance = agent_instance(&request);
-        let result = self.discover_peers(request.into_inner(), &client, instance).await;
+        let result = self
+            .discover_peers(request.into_inner(), &client, instance)
+            .await;
         self.record_and_respond("discover", &client, result).await
     }
 
@@ -539,7 +679,11 @@ fn mark_received_and_identify<T>(request: &Request<T>) -> Result<ClientInfo, Pro
     if let Some(BodyReceived(received)) = request.extensions().get::<BodyReceived>() {
         received.cancel();
     }
-    request.extensions().get().cloned().ok_or_else(missing_address_error)
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .ok_or_else(missing_address_error)
 }
 
 fn describe_new_agent(
@@ -557,11 +701,21 @@ fn describe_new_agent(
 }
 
 fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
-    request.metadata().get(INSTANCE_HEADER)?.to_str().ok()?.parse().ok()
+    request
+        .metadata()
+        .get(INSTANCE_HEADER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 fn cloned_error(agent: AgentId) -> Problem {
-    Problem::new(Code::PermissionDenied, "identity_cloned", cloned_identity_message(agent))
+    Problem::new(
+        Code::PermissionDenied,
+        "identity_cloned",
+        cloned_identity_message(agent),
+    )
 }
 
 fn unknown_agent_error(agent: AgentId) -> Problem {
@@ -589,8 +743,12 @@ fn certificate_error(error: CaError) -> Problem {
             Problem::new(Code::InvalidArgument, "csr_invalid", error.to_string())
         }
         other => {
-            tracing::error!(error = error_chain(&other), "failed to issue agent certificate");
-            let message = "the gateway failed to issue a certificate; see the gateway log for details";
+            tracing::error!(
+                error = error_chain(&other),
+                "failed to issue agent certificate"
+            );
+            let message =
+                "the gateway failed to issue a certificate; see the gateway log for details";
             Problem::new(Code::Unavailable, "signing_failed", message)
         }
     }
@@ -613,7 +771,10 @@ fn rejection_error(rejection: EnrollRejection) -> Problem {
 
 /// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent retry.
 fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
-    let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
+    let message = format!(
+        "an admin must approve agent {agent} before it can join group `{}`",
+        group.label()
+    );
     Problem::new(Code::Unavailable, AWAITING_APPROVAL, message)
 }
 
@@ -623,7 +784,11 @@ fn swept_error(agent: AgentId) -> Problem {
 }
 
 fn revoked_error(agent: AgentId) -> Problem {
-    Problem::new(Code::PermissionDenied, "revoked", format!("agent {agent} has been revoked"))
+    Problem::new(
+        Code::PermissionDenied,
+        "revoked",
+        format!("agent {agent} has been revoked"),
+    )
 }
 
 fn parse_agent_name(name: &str) -> Result<Name, Problem> {
@@ -635,23 +800,32 @@ fn parse_agent_name(name: &str) -> Result<Name, Problem> {
 
 /// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
 fn check_peer_address(address: &str) -> Result<(), Problem> {
-    if address.len() <= MAX_ADDRESS_BYTES && address.parse::<warren_core::net::destination::Target>().is_ok()
+    if address.len() <= MAX_ADDRESS_BYTES
+        && address
+            .parse::<warren_core::net::destination::Target>()
+            .is_ok()
     {
         return Ok(());
     }
     let address = truncate_utf8(address.to_owned(), 80);
-    Err(Problem::invalid(format!("invalid peer address `{address}`: expected HOST:PORT")))
+    Err(Problem::invalid(format!(
+        "invalid peer address `{address}`: expected HOST:PORT"
+    )))
 }
 
 fn truncate_utf8(mut text: String, max_bytes: usize) -> String {
-    let end =
-        (0..=max_bytes.min(text.len())).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();
+    let end = (0..=max_bytes.min(text.len()))
+        .rev()
+        .find(|&end| text.is_char_boundary(end))
+        .unwrap_or_default();
     text.truncate(end);
     text
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 #[cfg(test)]

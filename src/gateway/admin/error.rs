@@ -47,8 +47,18 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    pub(crate) fn new(code: Code, reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
-        Self { code, reason: reason.into(), message: message.into(), maybe_applied: false, field: None }
+    pub(crate) fn new(
+        code: Code,
+        reason: impl Into<Cow<'static, str>>,
+        message: impl Into<String>,
+    ) -> Self {
+        Self {
+            code,
+            reason: reason.into(),
+            message: message.into(),
+            maybe_applied: false,
+            field: None,
+        }
     }
 
     /// The error for a malformed request.
@@ -59,12 +69,18 @@ impl Problem {
     /// The error for an invalid request field at `path`.
     pub(crate) fn invalid_field(path: &str, message: impl std::fmt::Display) -> Self {
         let path = truncate(path, MAX_FIELD_PATH_BYTES);
-        Self { field: Some(path.as_ref().into()), ..Self::invalid(format!("{path}: {message}")) }
+        Self {
+            field: Some(path.as_ref().into()),
+            ..Self::invalid(format!("{path}: {message}"))
+        }
     }
 
     /// Replaces the reason code.
     pub(crate) fn with_reason(self, reason: &'static str) -> Self {
-        Self { reason: reason.into(), ..self }
+        Self {
+            reason: reason.into(),
+            ..self
+        }
     }
 
     /// Marks an error that occurred when the change, or a part of it, may already have been made. The message
@@ -73,14 +89,23 @@ impl Problem {
         if self.maybe_applied {
             return self;
         }
-        let message =
-            format!("{}; the change may still be applied, so check before trying again", self.message);
-        Self { maybe_applied: true, message, ..self }
+        let message = format!(
+            "{}; the change may still be applied, so check before trying again",
+            self.message
+        );
+        Self {
+            maybe_applied: true,
+            message,
+            ..self
+        }
     }
 
     pub(crate) fn resource_exists(name: &str) -> Self {
         let message = format!("resource `{name}` already exists");
-        Self { field: Some("name".into()), ..Self::new(Code::AlreadyExists, "resource_exists", message) }
+        Self {
+            field: Some("name".into()),
+            ..Self::new(Code::AlreadyExists, "resource_exists", message)
+        }
     }
 
     pub(crate) fn not_found(kind: &'static str, name: &str) -> Self {
@@ -94,7 +119,11 @@ impl Problem {
             "{kind} name `{name}` is ambiguous; specify one of these by ID: {}",
             candidates.join(", ")
         );
-        Self::new(Code::InvalidArgument, format!("ambiguous_{}", kind.replace(' ', "_")), message)
+        Self::new(
+            Code::InvalidArgument,
+            format!("ambiguous_{}", kind.replace(' ', "_")),
+            message,
+        )
     }
 }
 
@@ -105,11 +134,16 @@ impl From<Problem> for Status {
         if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
             status.metadata_mut().insert(REASON_HEADER, reason);
         }
-        if let Some(field) = problem.field.and_then(|field| MetadataValue::try_from(&*field).ok()) {
+        if let Some(field) = problem
+            .field
+            .and_then(|field| MetadataValue::try_from(&*field).ok())
+        {
             status.metadata_mut().insert(FIELD_KEY, field);
         }
         if problem.maybe_applied {
-            status.metadata_mut().insert(MAYBE_APPLIED_KEY, MetadataValue::from_static("1"));
+            status
+                .metadata_mut()
+                .insert(MAYBE_APPLIED_KEY, MetadataValue::from_static("1"));
         }
         status
     }
@@ -122,7 +156,10 @@ impl From<StoreError> for Problem {
         match error {
             StoreError::AlreadyExists { what: kind, .. } => {
                 let field = Some("name".into());
-                Self { field, ..Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message) }
+                Self {
+                    field,
+                    ..Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message)
+                }
             }
             StoreError::ExternalIdInUse { .. } => Self {
                 code: Code::AlreadyExists,
@@ -137,7 +174,9 @@ impl From<StoreError> for Problem {
                 Self::new(Code::FailedPrecondition, "too_many_webhooks", message)
             }
             StoreError::TokenRevoked => Self::invalid_field("token", message),
-            StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
+            StoreError::LastAdmin { .. } => {
+                Self::new(Code::FailedPrecondition, "last_admin", message)
+            }
             failed if failed.is_read_only() => {
                 sampled!(error, error = error_chain(&failed), "store is read-only");
                 let message = "the gateway's database is read-only or its disk is full; free disk space or \
@@ -146,8 +185,7 @@ impl From<StoreError> for Problem {
             }
             failed @ StoreError::Unavailable { .. } => {
                 sampled!(error, error = error_chain(&failed), "store unavailable");
-                let message =
-                    "the gateway's database is unavailable; try again later (open sessions are not affected)";
+                let message = "the gateway's database is unavailable; try again later (open sessions are not affected)";
                 Self::new(Code::Unavailable, "store_unavailable", message)
             }
             failed @ (StoreError::Database { .. }
@@ -157,8 +195,13 @@ impl From<StoreError> for Problem {
             | StoreError::SchemaMismatch { .. }
             | StoreError::OpenUnavailable { .. }
             | StoreError::Open { .. }) => {
-                sampled!(error, error = error_chain(&failed), "database operation failed");
-                let message = "the gateway's database returned an error; see the gateway log for details";
+                sampled!(
+                    error,
+                    error = error_chain(&failed),
+                    "database operation failed"
+                );
+                let message =
+                    "the gateway's database returned an error; see the gateway log for details";
                 Self::new(Code::Unavailable, "store_failed", message)
             }
         }
@@ -168,7 +211,12 @@ impl From<StoreError> for Problem {
 impl From<QuotaExceeded> for Problem {
     fn from(error: QuotaExceeded) -> Self {
         count_exceeded_quota(error.quota);
-        sampled!(warn, quota = error.quota.as_str(), limit = error.limit, "request refused by a quota");
+        sampled!(
+            warn,
+            quota = error.quota.as_str(),
+            limit = error.limit,
+            "request refused by a quota"
+        );
         Self::new(Code::ResourceExhausted, "quota_exceeded", error.to_string())
     }
 }
@@ -181,7 +229,9 @@ impl From<IngressError> for Problem {
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
             | IngressError::InDedicatedRange { .. } => Code::AlreadyExists,
-            IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => Code::ResourceExhausted,
+            IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => {
+                Code::ResourceExhausted
+            }
             IngressError::Bind { .. }
             | IngressError::NotLocal { .. }
             | IngressError::Quarantined { .. }
@@ -202,7 +252,9 @@ impl From<LeaseError> for Problem {
             LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. } => {
                 (Code::ResourceExhausted, "no_port_available")
             }
-            LeaseError::Contended | LeaseError::CallerChanged => (Code::Aborted, "revision_conflict"),
+            LeaseError::Contended | LeaseError::CallerChanged => {
+                (Code::Aborted, "revision_conflict")
+            }
             LeaseError::Bind(_) => (Code::Unavailable, "listen_failed"),
         };
         Self::new(code, reason, error_chain(&error))
@@ -244,15 +296,25 @@ mod tests {
 
     #[test]
     fn status_carries_reason_code() {
-        let status = Status::from(Problem::new(Code::Aborted, "revision_conflict", "revision is 2, not 1"));
+        let status = Status::from(Problem::new(
+            Code::Aborted,
+            "revision_conflict",
+            "revision is 2, not 1",
+        ));
         assert_eq!(status.code(), Code::Aborted);
-        assert_eq!(status.metadata().get(REASON_HEADER).unwrap(), "revision_conflict");
+        assert_eq!(
+            status.metadata().get(REASON_HEADER).unwrap(),
+            "revision_conflict"
+        );
         assert_eq!(status.message(), "revision is 2, not 1");
     }
 
     #[test]
     fn unknown_enum_value_names_its_field() {
-        let problem = Problem::from(ConvertError::UnknownEnumValue { field: "policy", value: 99 });
+        let problem = Problem::from(ConvertError::UnknownEnumValue {
+            field: "policy",
+            value: 99,
+        });
         assert_eq!(problem.field.as_deref(), Some("policy"));
         assert_eq!(problem.message, "policy: unknown enum value 99");
     }

@@ -14,11 +14,16 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 /// Encodes `message` as one uncompressed gRPC frame.
 pub(crate) fn encode_frame(message: &impl Message) -> Bytes {
     let message = message.encode_to_vec();
-    let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
+    let length = u32::try_from(message.len())
+        .unwrap_or(u32::MAX)
+        .to_be_bytes();
     [&[0], &length[..], &message].concat().into()
 }
 
 /// The error for a request body that is truncated or too large.
 pub(crate) fn unreadable_body_error() -> Problem {
-    Problem::invalid(format!("request body is incomplete or larger than {} MiB", MAX_REQUEST_BYTES >> 20))
+    Problem::invalid(format!(
+        "request body is incomplete or larger than {} MiB",
+        MAX_REQUEST_BYTES >> 20
+    ))
 }

@@ -42,7 +42,9 @@ pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Adds every admin service to `routes`.
 pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
-    let services = Arc::new(AdminServices { state: state.clone() });
+    let services = Arc::new(AdminServices {
+        state: state.clone(),
+    });
     macro_rules! mount {
         ($routes:ident, $($module:ident::$server:ident),+ $(,)?) => {
             $routes$(.add_service(
@@ -82,7 +84,10 @@ impl AdminServices {
     /// Returns the API as seen by the user that the auth middleware identified.
     fn scoped_api<T>(&self, request: &Request<T>) -> Result<ScopedApi, Status> {
         let api = ScopedApi::new(&self.state.context, &Actor::from_request(request)?);
-        Ok(ScopedApi { fanout: FanoutContext::from_request(request), ..api })
+        Ok(ScopedApi {
+            fanout: FanoutContext::from_request(request),
+            ..api
+        })
     }
 
     /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a client that
@@ -104,9 +109,14 @@ impl AdminServices {
         let recorder = api.audit.clone();
         let subject = subject(&params);
         let (sender, response) = oneshot::channel();
-        let change = apply(api, actor.clone(), params).map_ok(move |response| drop(sender.send(response)));
-        self.spawn_and_audit(Box::pin(change), actor, recorder, action, subject).await?;
-        response.await.map(Response::new).map_err(|_| internal_error())
+        let change =
+            apply(api, actor.clone(), params).map_ok(move |response| drop(sender.send(response)));
+        self.spawn_and_audit(Box::pin(change), actor, recorder, action, subject)
+            .await?;
+        response
+            .await
+            .map(Response::new)
+            .map_err(|_| internal_error())
     }
 
     /// The part of [`Self::run_audited_change`] that is not generic, so that it is compiled only once.
@@ -125,14 +135,26 @@ impl AdminServices {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }
             // A step that fails after a commit does not undo it.
-            let result =
-                if recorder.has_commit() { result.map_err(Problem::after_possible_change) } else { result };
-            let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
-            state.audit_user_action(&actor.0, recorder.take(), action, &subject, outcome).await;
+            let result = if recorder.has_commit() {
+                result.map_err(Problem::after_possible_change)
+            } else {
+                result
+            };
+            let outcome = result
+                .as_ref()
+                .copied()
+                .map_err(|problem| problem.message.as_str());
+            state
+                .audit_user_action(&actor.0, recorder.take(), action, &subject, outcome)
+                .await;
             result
         };
         let task = match client_address() {
-            Some(from) => self.state.context.threads.spawn(with_client_address(from, task)),
+            Some(from) => self
+                .state
+                .context
+                .threads
+                .spawn(with_client_address(from, task)),
             None => self.state.context.threads.spawn(task),
         };
         match task.await {

@@ -43,11 +43,16 @@ pub fn routes(context: AdminContext) -> Routes {
     let threads = from_fn_with_state(context.threads.clone(), limits::api_threads::middleware);
     let grpc = routes
         .into_axum_router()
-        .layer(from_fn_with_state(state.clone(), peers::forward::forward_middleware))
+        .layer(from_fn_with_state(
+            state.clone(),
+            peers::forward::forward_middleware,
+        ))
         .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
     let rest = rest::router(&grpc, &state);
-    let sign_in_url =
-        auth::oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
+    let sign_in_url = auth::oidc::sign_in_url(
+        context.config.oidc.as_ref(),
+        context.config.public_url.as_ref(),
+    );
     let pages = console::router(sign_in_url.as_deref())
         .merge(auth::oidc::router(&state))
         .merge(auth::token_sign_in::router(&state));

@@ -39,7 +39,8 @@ use crate::{
     console,
     error::Problem,
     framing::{
-        FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame, unreadable_body_error,
+        FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame,
+        unreadable_body_error,
     },
     limits::{api_threads, preauth_limits::ApiState, request_account::run_blocking},
 };
@@ -67,31 +68,43 @@ const EXPECTED_REVISION: &str = "expected_revision";
 pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
     // The OpenAPI document needs no authentication, so render it only once.
     let operations = operations::list_all();
-    let openapi_json = console::file_route("openapi.json", openapi::build_document(&operations).to_string());
+    let openapi_json = console::file_route(
+        "openapi.json",
+        openapi::build_document(&operations).to_string(),
+    );
     let mut router = Router::new()
         .route("/v1", any(unknown_path))
         .route("/v1/", any(unknown_path))
         .route("/v1/{*path}", any(unknown_path));
     for operation in operations {
         // A test checks that this conversion succeeds for every operation.
-        let Ok(filter) = MethodFilter::try_from(operation.http_method.clone()) else { continue };
+        let Ok(filter) = MethodFilter::try_from(operation.http_method.clone()) else {
+            continue;
+        };
         let grpc = grpc.clone();
         let path = operation.path.clone();
         let operation = Arc::new(operation);
-        let idempotency_layer =
-            from_fn_with_state((state.clone(), operation.clone()), idempotency::idempotency_middleware);
+        let idempotency_layer = from_fn_with_state(
+            (state.clone(), operation.clone()),
+            idempotency::idempotency_middleware,
+        );
         let handler = async move |path_params: Result<RawPathParams, RawPathParamsRejection>,
                                   request: Request| {
             let Ok(params) = path_params else {
                 return invalid_path_error(&operation, request.uri().path()).into_response();
             };
-            let path_params = params.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+            let path_params = params
+                .iter()
+                .map(|(name, text)| (name.to_owned(), text.to_owned()))
+                .collect();
             transcode(operation.clone(), grpc.clone(), path_params, request).await
         };
         router = router.route(&path, on(filter, handler).route_layer(idempotency_layer));
     }
     // An event stream can watch only the operations that were added so far.
-    let watchable = router.clone().method_not_allowed_fallback(method_not_allowed);
+    let watchable = router
+        .clone()
+        .method_not_allowed_fallback(method_not_allowed);
     let threads = from_fn_with_state(state.context.threads.clone(), api_threads::middleware);
     let events = events::route(state.clone(), watchable.layer(threads));
     router
@@ -103,8 +116,11 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
 /// The error for a path parameter that is not valid UTF-8.
 fn invalid_path_error(operation: &RestOperation, path: &str) -> Problem {
     let mut segments = operation.path.split('/').zip(path.split('/'));
-    let invalid =
-        segments.find(|(_, text)| percent_encoding::percent_decode_str(text).decode_utf8().is_err());
+    let invalid = segments.find(|(_, text)| {
+        percent_encoding::percent_decode_str(text)
+            .decode_utf8()
+            .is_err()
+    });
     let field = invalid.map_or("path", |(name, _)| name.trim_matches(['{', '}']));
     Problem::invalid_field(field, "must be valid UTF-8")
 }
@@ -117,7 +133,10 @@ async fn method_not_allowed(request: Request) -> Response {
 }
 
 async fn unknown_path(request: Request) -> Response {
-    let message = format!("unknown API path `{}`; see /v1/openapi.json", request.uri().path());
+    let message = format!(
+        "unknown API path `{}`; see /v1/openapi.json",
+        request.uri().path()
+    );
     Problem::new(Code::NotFound, UNKNOWN_PATH, message).into_response()
 }
 
@@ -145,10 +164,13 @@ async fn transcode(
         let operation = operation.clone();
         let request_error = request_error.clone();
         async move {
-            rest_request.into_grpc_frame(&operation).await.map_err(|problem| {
-                let _ = request_error.set(problem);
-                io::Error::other("invalid request")
-            })
+            rest_request
+                .into_grpc_frame(&operation)
+                .await
+                .map_err(|problem| {
+                    let _ = request_error.set(problem);
+                    io::Error::other("invalid request")
+                })
         }
     };
     let request = Request::from_parts(head, Body::from_stream(stream::once(message)));
@@ -163,7 +185,11 @@ async fn transcode(
 
 fn grpc_headers(head: &Parts) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.extend(head.headers.get(AUTHORIZATION).map(|token| (AUTHORIZATION, token.clone())));
+    headers.extend(
+        head.headers
+            .get(AUTHORIZATION)
+            .map(|token| (AUTHORIZATION, token.clone())),
+    );
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
     headers
@@ -196,20 +222,36 @@ impl RestRequest {
             }
             json::parse_query(&operation.input, query)?
         };
-        let missing_field = operation.required_fields.iter().find(|name| !fields.contains_key(**name));
+        let missing_field = operation
+            .required_fields
+            .iter()
+            .find(|name| !fields.contains_key(**name));
         reject_empty_selectors(operation, &fields)?;
         for (name, text) in self.path_params {
-            if fields.insert(name.clone(), text.as_str().into()).is_some_and(|other| other != text) {
-                return Err(Problem::invalid_field(&name, "does not match the value in the URL path"));
+            if fields
+                .insert(name.clone(), text.as_str().into())
+                .is_some_and(|other| other != text)
+            {
+                return Err(Problem::invalid_field(
+                    &name,
+                    "does not match the value in the URL path",
+                ));
             }
         }
         if let Some(tag) = self.if_match {
-            if operation.input.get_field_by_name(EXPECTED_REVISION).is_none() {
+            if operation
+                .input
+                .get_field_by_name(EXPECTED_REVISION)
+                .is_none()
+            {
                 let message = "supported only by operations that change a group's config";
                 return Err(Problem::invalid_field("If-Match", message));
             }
             let Some(revision) = tag.to_str().ok().and_then(parse_etag) else {
-                return Err(Problem::invalid_field("If-Match", "expected a config revision such as \"7\""));
+                return Err(Problem::invalid_field(
+                    "If-Match",
+                    "expected a config revision such as \"7\"",
+                ));
             };
             let revision = Value::from(revision);
             if fields
@@ -221,8 +263,10 @@ impl RestRequest {
             }
         }
         // Protobuf cannot tell an empty list from an absent one, so "no network" would leave the port open.
-        let has_no_networks =
-            fields.get("allowed_networks").and_then(Value::as_array).is_some_and(Vec::is_empty);
+        let has_no_networks = fields
+            .get("allowed_networks")
+            .and_then(Value::as_array)
+            .is_some_and(Vec::is_empty);
         let is_ambiguous = has_no_networks && !fields.contains_key("callers");
         let message = json::decode_request(&operation.input, fields)?;
         if is_ambiguous {
@@ -243,24 +287,32 @@ impl RestRequest {
 
 /// Protobuf cannot tell an empty string from an absent one, which selects everything. A client's unset variable
 /// would otherwise create a global user, or list every customer's objects.
-fn reject_empty_selectors(operation: &RestOperation, fields: &Map<String, Value>) -> Result<(), Problem> {
+fn reject_empty_selectors(
+    operation: &RestOperation,
+    fields: &Map<String, Value>,
+) -> Result<(), Problem> {
     // In a body, `external_id` is a value to store.
     let filter = (!operation.takes_body).then_some("external_id");
-    let mut selectors = ["customer", "group", "agent", "resource", "caller"].into_iter().chain(filter);
+    let mut selectors = ["customer", "group", "agent", "resource", "caller"]
+        .into_iter()
+        .chain(filter);
     match selectors.find(|name| fields.get(*name).and_then(Value::as_str) == Some("")) {
         Some(name) if operation.required_fields.contains(&name) => {
             Err(Problem::invalid_field(name, "required"))
         }
-        Some(name) if operation.input.get_field_by_name(name).is_some() => {
-            Err(Problem::invalid_field(name, "must not be empty; omit the field instead"))
-        }
+        Some(name) if operation.input.get_field_by_name(name).is_some() => Err(
+            Problem::invalid_field(name, "must not be empty; omit the field instead"),
+        ),
         _ => Ok(()),
     }
 }
 
 /// Parses the revision in an entity tag. The quotes are optional, because shells easily strip them.
 fn parse_etag(tag: &str) -> Option<u64> {
-    let bare = tag.strip_prefix('"').and_then(|tag| tag.strip_suffix('"')).unwrap_or(tag);
+    let bare = tag
+        .strip_prefix('"')
+        .and_then(|tag| tag.strip_suffix('"'))
+        .unwrap_or(tag);
     bare.parse().ok()
 }
 
@@ -273,7 +325,10 @@ async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
     }
     match serde_json::from_slice(&body) {
         Ok(Value::Object(fields)) => match duplicate_keys::find_duplicate_key(&body) {
-            Some(path) => Err(Problem::invalid_field(&path, "must not be specified more than once")),
+            Some(path) => Err(Problem::invalid_field(
+                &path,
+                "must not be specified more than once",
+            )),
             None => Ok(fields),
         },
         Ok(other) => Err(Problem::invalid(format!(
@@ -281,7 +336,11 @@ async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
             json::type_name(&other)
         ))),
         Err(error) => {
-            let cause = if error.is_eof() { "unexpected end of input" } else { "syntax error" };
+            let cause = if error.is_eof() {
+                "unexpected end of input"
+            } else {
+                "syntax error"
+            };
             let line = error.line();
             let column = error.column();
             Err(Problem::invalid(format!(
@@ -292,10 +351,16 @@ async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
 }
 
 /// Converts a gRPC response to a JSON response.
-async fn to_json_response(operation: &RestOperation, response: Response) -> Result<Response, Status> {
+async fn to_json_response(
+    operation: &RestOperation,
+    response: Response,
+) -> Result<Response, Status> {
     let (head, body) = response.into_parts();
     let read_error = |error| Status::internal(format!("failed to read the gRPC response: {error}"));
-    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(read_error)?;
+    let body = Limited::new(body, MAX_RESPONSE_BYTES)
+        .collect()
+        .await
+        .map_err(read_error)?;
     let status = body.trailers().and_then(Status::from_header_map);
     let status = status.or_else(|| Status::from_header_map(&head.headers));
     match status {
@@ -314,21 +379,34 @@ async fn to_json_response(operation: &RestOperation, response: Response) -> Resu
         _ => Ok(frame_to_json(descriptor, &body)),
     };
     let (revision, json) = json.map_err(|error| Status::internal(error.to_string()))??;
-    let mut response =
-        (operation.success_status(), [(CONTENT_TYPE, "application/json")], json).into_response();
+    let mut response = (
+        operation.success_status(),
+        [(CONTENT_TYPE, "application/json")],
+        json,
+    )
+        .into_response();
     let tag = revision.and_then(|revision| HeaderValue::try_from(format!("\"{revision}\"")).ok());
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
 }
 
 /// Decodes a gRPC frame, and returns the message's config revision and its JSON form.
-fn frame_to_json(descriptor: MessageDescriptor, body: &[u8]) -> Result<(Option<u64>, Vec<u8>), Status> {
+fn frame_to_json(
+    descriptor: MessageDescriptor,
+    body: &[u8],
+) -> Result<(Option<u64>, Vec<u8>), Status> {
     // The response may come from a peer gateway, so its length is checked.
-    let message =
-        body.get(FRAME_HEADER_BYTES..).ok_or_else(|| Status::internal("the gRPC response has no message"))?;
-    let message =
-        DynamicMessage::decode(descriptor, message).map_err(|error| Status::internal(error.to_string()))?;
-    let revision = ETAG_FIELDS.iter().find_map(|name| message.get_field_by_name(name)?.as_u64());
+    let message = body
+        .get(FRAME_HEADER_BYTES..)
+        .ok_or_else(|| Status::internal("the gRPC response has no message"))?;
+    let message = DynamicMessage::decode(descriptor, message)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    let revision = ETAG_FIELDS
+        .iter()
+        .find_map(|name| message.get_field_by_name(name)?.as_u64());
     let json = json::encode_response(&message);
-    Ok((revision, json.map_err(|error| Status::internal(error.to_string()))?))
+    Ok((
+        revision,
+        json.map_err(|error| Status::internal(error.to_string()))?,
+    ))
 }

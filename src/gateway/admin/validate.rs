@@ -11,7 +11,8 @@ const SECONDS_PER_DAY: u64 = 86_400;
 
 /// Parses a string field.
 pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
-    text.parse().map_err(|error| Problem::invalid_field(field, error))
+    text.parse()
+        .map_err(|error| Problem::invalid_field(field, error))
 }
 
 /// Why an object cannot have a name that is also a valid ID of its kind. Requests accept either, so such a name
@@ -35,11 +36,17 @@ pub(crate) fn duration_seconds(
     max: Duration,
 ) -> Result<Option<u64>, Problem> {
     let Some(value) = value else { return Ok(None) };
-    let Some(seconds) = u64::try_from(value.seconds).ok().filter(|_| value.nanos >= 0) else {
+    let Some(seconds) = u64::try_from(value.seconds)
+        .ok()
+        .filter(|_| value.nanos >= 0)
+    else {
         return Err(Problem::invalid_field(field, "must not be negative"));
     };
     if value.nanos != 0 {
-        return Err(Problem::invalid_field(field, "must be a whole number of seconds"));
+        return Err(Problem::invalid_field(
+            field,
+            "must be a whole number of seconds",
+        ));
     }
     match max.as_secs() {
         max if seconds <= max => Ok(Some(seconds)),
@@ -47,25 +54,37 @@ pub(crate) fn duration_seconds(
             field,
             format!("must be at most {} days ({max}s)", max / SECONDS_PER_DAY),
         )),
-        max => Err(Problem::invalid_field(field, format!("must be at most {max}s"))),
+        max => Err(Problem::invalid_field(
+            field,
+            format!("must be at most {max}s"),
+        )),
     }
 }
 
 /// Returns a timestamp in Unix milliseconds, or 0 if the field is unset.
-pub(crate) fn timestamp_millis(field: &str, value: Option<time::Timestamp>) -> Result<u64, Problem> {
+pub(crate) fn timestamp_millis(
+    field: &str,
+    value: Option<time::Timestamp>,
+) -> Result<u64, Problem> {
     let is_valid = |value: time::Timestamp| {
         u64::try_from(value.seconds).is_ok_and(|seconds| seconds <= time::MAX_MILLIS / 1_000)
             && (0..1_000_000_000).contains(&value.nanos)
     };
     if !value.is_none_or(is_valid) {
-        return Err(Problem::invalid_field(field, "must be a time between the years 1970 and 9999"));
+        return Err(Problem::invalid_field(
+            field,
+            "must be a time between the years 1970 and 9999",
+        ));
     }
     Ok(time::to_millis(value))
 }
 
 /// The error for a `page_token` that no earlier response contained.
 pub(crate) fn invalid_page_token() -> Problem {
-    Problem::invalid_field("page_token", "expected the `next_page_token` of a previous response")
+    Problem::invalid_field(
+        "page_token",
+        "expected the `next_page_token` of a previous response",
+    )
 }
 
 #[cfg(test)]
@@ -75,22 +94,43 @@ mod tests {
     #[test]
     fn durations_must_be_whole_seconds_within_range() {
         let check = |value, nanos| {
-            let value = Some(time::Duration { seconds: value, nanos });
+            let value = Some(time::Duration {
+                seconds: value,
+                nanos,
+            });
             duration_seconds("ttl", value, Duration::from_secs(2 * SECONDS_PER_DAY))
                 .map_err(|error| error.message)
         };
-        assert_eq!([check(0, 0), check(172_800, 0)], [Ok(Some(0)), Ok(Some(172_800))]);
-        assert_eq!(check(172_801, 0).unwrap_err(), "ttl: must be at most 2 days (172800s)");
+        assert_eq!(
+            [check(0, 0), check(172_800, 0)],
+            [Ok(Some(0)), Ok(Some(172_800))]
+        );
+        assert_eq!(
+            check(172_801, 0).unwrap_err(),
+            "ttl: must be at most 2 days (172800s)"
+        );
         assert_eq!(check(-1, 0).unwrap_err(), "ttl: must not be negative");
         assert_eq!(check(0, -1).unwrap_err(), "ttl: must not be negative");
-        assert_eq!(check(0, 500_000_000).unwrap_err(), "ttl: must be a whole number of seconds");
+        assert_eq!(
+            check(0, 500_000_000).unwrap_err(),
+            "ttl: must be a whole number of seconds"
+        );
     }
 
     #[test]
     fn timestamps_must_be_within_range() {
-        let check =
-            |seconds, nanos| timestamp_millis("since_time", Some(time::Timestamp { seconds, nanos })).ok();
+        let check = |seconds, nanos| {
+            timestamp_millis("since_time", Some(time::Timestamp { seconds, nanos })).ok()
+        };
         assert_eq!(check(1, 500_000_000), Some(1_500));
-        assert_eq!([check(-1, 0), check(i64::MAX, 0), check(1, -1), check(1, 1_000_000_000)], [None; 4]);
+        assert_eq!(
+            [
+                check(-1, 0),
+                check(i64::MAX, 0),
+                check(1, -1),
+                check(1, 1_000_000_000)
+            ],
+            [None; 4]
+        );
     }
 }

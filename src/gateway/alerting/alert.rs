@@ -88,9 +88,10 @@ impl AlertKind {
     /// to ignore an agent restart or a leader election.
     const fn pending_period_ms(self) -> u64 {
         match self {
-            Self::AgentNotResponding | Self::GroupDown | Self::ResourceDown | Self::GatewayDegraded => {
-                5 * SECOND_MS
-            }
+            Self::AgentNotResponding
+            | Self::GroupDown
+            | Self::ResourceDown
+            | Self::GatewayDegraded => 5 * SECOND_MS,
             Self::NoQuorum | Self::GroupDegraded => 15 * SECOND_MS,
             Self::AgentDegraded | Self::CertificateExpiring => 60 * SECOND_MS,
         }
@@ -107,10 +108,20 @@ impl Alert {
         threshold: Duration,
         now: SystemTime,
     ) -> Option<Self> {
-        let lifetime = validity.not_after.duration_since(validity.not_before).unwrap_or_default();
+        let lifetime = validity
+            .not_after
+            .duration_since(validity.not_before)
+            .unwrap_or_default();
         let remaining = validity.not_after.duration_since(now).unwrap_or_default();
-        let expires_ms = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let reason = format!("valid until {}", format_time(u64::try_from(expires_ms).unwrap_or(u64::MAX)));
+        let expires_ms = validity
+            .not_after
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
+        let reason = format!(
+            "valid until {}",
+            format_time(u64::try_from(expires_ms).unwrap_or(u64::MAX))
+        );
         let expires_soon = remaining < threshold.min(lifetime / 4);
         expires_soon.then_some(Self {
             kind: AlertKind::CertificateExpiring,
@@ -123,7 +134,11 @@ impl Alert {
     }
 
     /// Returns an alert for each condition that degrades the gateway at `url`.
-    pub fn for_gateway_conditions(gateway: GatewayId, url: &str, conditions: &ConditionSet) -> Vec<Self> {
+    pub fn for_gateway_conditions(
+        gateway: GatewayId,
+        url: &str,
+        conditions: &ConditionSet,
+    ) -> Vec<Self> {
         // Each unavailable port has its own alert in the resource's group.
         let alerting = conditions.iter().filter(|condition| {
             condition.kind.severity() == Severity::Warning
@@ -151,7 +166,11 @@ impl Alert {
     }
 
     pub(crate) const fn pending_period_ms(&self) -> u64 {
-        if self.expected { GRACEFUL_STOP_PENDING_MS } else { self.kind.pending_period_ms() }
+        if self.expected {
+            GRACEFUL_STOP_PENDING_MS
+        } else {
+            self.kind.pending_period_ms()
+        }
     }
 
     /// Returns whether this alert masks `other`, which then must not be reported as resolved. For example,
@@ -159,11 +178,17 @@ impl Alert {
     pub(crate) fn blocks_resolution_of(&self, other: &Self) -> bool {
         match self.kind {
             AlertKind::GroupDown => {
-                matches!(other.kind, AlertKind::ResourceDown | AlertKind::NoQuorum | AlertKind::AgentDegraded)
+                matches!(
+                    other.kind,
+                    AlertKind::ResourceDown | AlertKind::NoQuorum | AlertKind::AgentDegraded
+                )
             }
             AlertKind::AgentNotResponding => {
                 other.id == self.id
-                    && matches!(other.kind, AlertKind::AgentDegraded | AlertKind::CertificateExpiring)
+                    && matches!(
+                        other.kind,
+                        AlertKind::AgentDegraded | AlertKind::CertificateExpiring
+                    )
             }
             _ => false,
         }
@@ -214,12 +239,19 @@ impl fmt::Display for Alert {
             AlertKind::ResourceDown => write!(f, "resource {name} is unavailable")?,
             AlertKind::GroupDown => write!(f, "group is down")?,
         }
-        if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
+        if self.reason.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ": {}", self.reason)
+        }
     }
 }
 
 /// Formats milliseconds since the Unix epoch as a UTC date and time.
 pub(crate) fn format_time(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
+    let time = i64::try_from(ms)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok())
+        .unwrap_or_default();
     time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }

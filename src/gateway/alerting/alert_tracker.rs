@@ -66,7 +66,10 @@ pub(crate) struct AlertTracker {
 impl AlertTracker {
     /// Replaces the fired alerts with the result of [`Self::snapshot`].
     pub(crate) fn restore(&mut self, fired: Vec<FiredAlert>) {
-        self.fired = fired.into_iter().map(|fired| (fired.alert.key(), fired)).collect();
+        self.fired = fired
+            .into_iter()
+            .map(|fired| (fired.alert.key(), fired))
+            .collect();
     }
 
     /// Returns the state to persist: all firing and recently resolved alerts.
@@ -85,7 +88,11 @@ impl AlertTracker {
         self.record_conditions(alerts, now_ms);
         let age_ms = |alert: &Alert| {
             // Saturates, because the clock may move backward.
-            let since = self.active_since.get(&alert.key()).copied().unwrap_or(now_ms);
+            let since = self
+                .active_since
+                .get(&alert.key())
+                .copied()
+                .unwrap_or(now_ms);
             now_ms.saturating_sub(since)
         };
         let pending = || alerts.iter().filter(|alert| !self.is_firing(&alert.key()));
@@ -93,16 +100,22 @@ impl AlertTracker {
         let should_fire = |alert: &&Alert| {
             let pending_period = alert.pending_period_ms();
             age_ms(alert) >= pending_period
-                || pending_period <= EARLY_FIRE_MAX_PENDING_MS && age_ms(alert) >= EARLY_FIRE_MIN_AGE_MS
+                || pending_period <= EARLY_FIRE_MAX_PENDING_MS
+                    && age_ms(alert) >= EARLY_FIRE_MIN_AGE_MS
         };
-        let firing: Vec<Alert> =
-            if is_due { pending().filter(should_fire).cloned().collect() } else { Vec::new() };
+        let firing: Vec<Alert> = if is_due {
+            pending().filter(should_fire).cloned().collect()
+        } else {
+            Vec::new()
+        };
         let resolved = self.keys_to_resolve(now_ms, is_due);
         if firing.is_empty() && resolved.is_empty() {
             return None;
         }
-        let still_firing =
-            self.fired.iter().filter(|(key, fired)| fired.resolved_ms.is_none() && !resolved.contains(key));
+        let still_firing = self
+            .fired
+            .iter()
+            .filter(|(key, fired)| fired.resolved_ms.is_none() && !resolved.contains(key));
         let still_firing = still_firing.map(|(_, fired)| fired.clone()).collect();
         let resolved = resolved.iter().filter_map(|key| {
             let fired = self.fired.get_mut(key)?;
@@ -110,16 +123,26 @@ impl AlertTracker {
             Some(fired.clone())
         });
         let resolved = resolved.collect();
-        let firing = firing.into_iter().map(|alert| self.fire(alert, now_ms)).collect();
-        Some(AlertChanges { firing, resolved, still_firing })
+        let firing = firing
+            .into_iter()
+            .map(|alert| self.fire(alert, now_ms))
+            .collect();
+        Some(AlertChanges {
+            firing,
+            resolved,
+            still_firing,
+        })
     }
 
     fn is_firing(&self, key: &str) -> bool {
-        self.fired.get(key).is_some_and(|fired| fired.resolved_ms.is_none())
+        self.fired
+            .get(key)
+            .is_some_and(|fired| fired.resolved_ms.is_none())
     }
 
     fn record_conditions(&mut self, alerts: &[Alert], now_ms: u64) {
-        let active: BTreeMap<String, &Alert> = alerts.iter().map(|alert| (alert.key(), alert)).collect();
+        let active: BTreeMap<String, &Alert> =
+            alerts.iter().map(|alert| (alert.key(), alert)).collect();
         self.active_since.retain(|key, since| {
             *since = now_ms.min(*since);
             active.contains_key(key)
@@ -128,7 +151,10 @@ impl AlertTracker {
             self.active_since.entry(key.clone()).or_insert(now_ms);
         }
         for (key, fired) in &mut self.fired {
-            if active.contains_key(key) || alerts.iter().any(|alert| alert.blocks_resolution_of(&fired.alert))
+            if active.contains_key(key)
+                || alerts
+                    .iter()
+                    .any(|alert| alert.blocks_resolution_of(&fired.alert))
             {
                 fired.cleared_ms = None;
             } else {
@@ -136,8 +162,9 @@ impl AlertTracker {
             }
         }
         self.fired.retain(|key, fired| {
-            let is_fresh =
-                fired.resolved_ms.is_none_or(|resolved| now_ms.saturating_sub(resolved) < FLAP_WINDOW_MS);
+            let is_fresh = fired
+                .resolved_ms
+                .is_none_or(|resolved| now_ms.saturating_sub(resolved) < FLAP_WINDOW_MS);
             is_fresh || active.contains_key(key)
         });
     }
@@ -145,23 +172,37 @@ impl AlertTracker {
     /// Returns the keys of the alerts to resolve now. To batch resolutions, returns none while more alerts
     /// are about to resolve, unless a notification is being sent anyway (`is_notifying`).
     fn keys_to_resolve(&self, now_ms: u64, is_notifying: bool) -> Vec<String> {
-        let cleared_for = |fired: &FiredAlert| now_ms.saturating_sub(fired.cleared_ms.unwrap_or(now_ms));
-        let firing = || self.fired.iter().filter(|(_, fired)| fired.resolved_ms.is_none());
+        let cleared_for =
+            |fired: &FiredAlert| now_ms.saturating_sub(fired.cleared_ms.unwrap_or(now_ms));
+        let firing = || {
+            self.fired
+                .iter()
+                .filter(|(_, fired)| fired.resolved_ms.is_none())
+        };
         let resolvable: Vec<String> = firing()
             .filter(|(_, fired)| cleared_for(fired) >= fired.resolve_delay_ms())
             .map(|(key, _)| key.clone())
             .collect();
         let others_resolving = firing().any(|(key, fired)| {
             let remaining = fired.resolve_delay_ms().saturating_sub(cleared_for(fired));
-            fired.cleared_ms.is_some() && !resolvable.contains(key) && remaining <= RESOLVE_BATCH_WINDOW_MS
+            fired.cleared_ms.is_some()
+                && !resolvable.contains(key)
+                && remaining <= RESOLVE_BATCH_WINDOW_MS
         });
-        if others_resolving && !is_notifying { Vec::new() } else { resolvable }
+        if others_resolving && !is_notifying {
+            Vec::new()
+        } else {
+            resolvable
+        }
     }
 
     fn fire(&mut self, alert: Alert, now_ms: u64) -> FiredAlert {
         let key = alert.key();
         let since_ms = self.active_since.get(&key).copied().unwrap_or(now_ms);
-        let recurrences = self.fired.get(&key).map_or(0, |before| before.recurrences + 1);
+        let recurrences = self
+            .fired
+            .get(&key)
+            .map_or(0, |before| before.recurrences + 1);
         let fired = FiredAlert {
             alert,
             since_ms,
@@ -177,7 +218,8 @@ impl AlertTracker {
 
 impl FiredAlert {
     fn resolve_delay_ms(&self) -> u64 {
-        millis(Timing::current().alert_resolve_delay) << self.recurrences.min(MAX_RESOLVE_DELAY_DOUBLINGS)
+        millis(Timing::current().alert_resolve_delay)
+            << self.recurrences.min(MAX_RESOLVE_DELAY_DOUBLINGS)
     }
 }
 

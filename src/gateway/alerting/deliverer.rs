@@ -8,7 +8,9 @@ use tokio::{sync::Notify, task::JoinSet, time::sleep};
 use tracing::{debug, warn};
 use warren_core::{group::timing::millis, limits::backoff::Backoff};
 use warren_net::sampled;
-use warren_store::{AttemptRecord, DeliveryRecord, DeliveryState, Destination, Result, clock::now_ms};
+use warren_store::{
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, Result, clock::now_ms,
+};
 
 use crate::{
     EventTask,
@@ -39,7 +41,11 @@ pub(crate) async fn run(task: &Arc<EventTask>, recorded: &Notify) {
     let mut has_failed = false;
     loop {
         let result = deliverer.save_and_start(task).await;
-        warn_once(&mut has_failed, result, "store unavailable, deliveries paused");
+        warn_once(
+            &mut has_failed,
+            result,
+            "store unavailable, deliveries paused",
+        );
         tokio::select! {
             Some(first) = deliverer.requests.join_next() => {
                 let mut ended = vec![first];
@@ -67,7 +73,9 @@ pub(crate) async fn deliver_from_memory(
 ) {
     loop {
         let result = attempt(task.clone(), destination.clone(), delivery.clone()).await;
-        let Some(next_ms) = result.next_attempt_ms else { return };
+        let Some(next_ms) = result.next_attempt_ms else {
+            return;
+        };
         delivery.attempts += 1;
         delivery.remaining = result.remaining;
         sleep(Duration::from_millis(next_ms - result.ended_ms)).await;
@@ -78,8 +86,13 @@ impl Deliverer {
     async fn save_and_start(&mut self, task: &Arc<EventTask>) -> Result<()> {
         let deliveries = task.store.deliveries();
         if !self.unsaved.is_empty() {
-            let is_saved = deliveries.record_attempts(task.gateway, &self.unsaved).await;
-            if is_saved.as_ref().is_err_and(|error| is_disk_full(task, error)) {
+            let is_saved = deliveries
+                .record_attempts(task.gateway, &self.unsaved)
+                .await;
+            if is_saved
+                .as_ref()
+                .is_err_and(|error| is_disk_full(task, error))
+            {
                 self.retry_unsaved_alerts(task).await?;
             }
             if !is_saved? {
@@ -89,7 +102,10 @@ impl Deliverer {
         for attempt in self.unsaved.drain(..) {
             self.in_flight.finish(attempt.destination, attempt.event);
         }
-        for due in deliveries.list_due(now_ms(), MAX_PER_WEBHOOK_AND_CUSTOMER, MAX_DUE_PER_POLL).await? {
+        for due in deliveries
+            .list_due(now_ms(), MAX_PER_WEBHOOK_AND_CUSTOMER, MAX_DUE_PER_POLL)
+            .await?
+        {
             // A gateway without receivers leaves alerts for one that has them.
             if is_alert(&due.destination) && task.receivers.is_empty() {
                 continue;
@@ -97,7 +113,8 @@ impl Deliverer {
             if self.in_flight.may_start(&due)
                 && let Some(delivery) = deliveries.get(&due.destination, due.event).await?
             {
-                self.requests.spawn(attempt(task.clone(), due.destination.clone(), delivery));
+                self.requests
+                    .spawn(attempt(task.clone(), due.destination.clone(), delivery));
                 self.in_flight.start(due);
             }
         }
@@ -108,11 +125,16 @@ impl Deliverer {
     /// meanwhile, so an alert that waited for the disk would arrive after the one that resolves it.
     async fn retry_unsaved_alerts(&mut self, task: &Arc<EventTask>) -> Result<()> {
         while let Some(index) = self.unsaved.iter().position(is_due_alert) {
-            let AttemptRecord { destination, event, .. } = &self.unsaved[index];
-            let Some(mut delivery) = task.store.deliveries().get(destination, *event).await? else { break };
+            let AttemptRecord {
+                destination, event, ..
+            } = &self.unsaved[index];
+            let Some(mut delivery) = task.store.deliveries().get(destination, *event).await? else {
+                break;
+            };
             let failed = self.unsaved.remove(index);
             delivery.remaining = failed.remaining;
-            self.requests.spawn(attempt(task.clone(), failed.destination, delivery));
+            self.requests
+                .spawn(attempt(task.clone(), failed.destination, delivery));
         }
         Ok(())
     }
@@ -123,11 +145,22 @@ const fn is_alert(destination: &Destination) -> bool {
 }
 
 fn is_due_alert(attempt: &AttemptRecord) -> bool {
-    is_alert(&attempt.destination) && attempt.next_attempt_ms.is_some_and(|at_ms| at_ms <= now_ms())
+    is_alert(&attempt.destination)
+        && attempt
+            .next_attempt_ms
+            .is_some_and(|at_ms| at_ms <= now_ms())
 }
 
-async fn attempt(task: Arc<EventTask>, destination: Destination, delivery: DeliveryRecord) -> AttemptRecord {
-    let result = with_timeout(ATTEMPT_TIMEOUT, Box::pin(send(&task, &destination, &delivery))).await;
+async fn attempt(
+    task: Arc<EventTask>,
+    destination: Destination,
+    delivery: DeliveryRecord,
+) -> AttemptRecord {
+    let result = with_timeout(
+        ATTEMPT_TIMEOUT,
+        Box::pin(send(&task, &destination, &delivery)),
+    )
+    .await;
     let attempt = decide_outcome(destination, &delivery, &result, now_ms(), rand::random());
     report_attempt(&attempt, result.as_ref().err());
     attempt
@@ -142,11 +175,15 @@ async fn send(
         // An API user has chosen this URL, so the sender applies the egress policy for webhooks.
         Destination::Webhook(id) => match task.store.webhooks().get(*id).await.map_err(internal)? {
             Some(webhook) => task.sender.send(&webhook, &delivery.event).await,
-            None => Err(DeliveryError::Rejected("the webhook was deleted".to_owned())),
+            None => Err(DeliveryError::Rejected(
+                "the webhook was deleted".to_owned(),
+            )),
         },
         Destination::Receiver(name) => {
             let notification = serde_json::from_str(&delivery.event.data).map_err(internal)?;
-            task.receivers.send(name, &notification, &delivery.remaining).await
+            task.receivers
+                .send(name, &notification, &delivery.remaining)
+                .await
         }
     }
 }
@@ -166,7 +203,11 @@ fn decide_outcome(
     };
     let (status, retry_after) = match result {
         Ok(accepted) => (accepted.status, None),
-        Err(DeliveryError::Status { status, retry_after, .. }) => (*status, *retry_after),
+        Err(DeliveryError::Status {
+            status,
+            retry_after,
+            ..
+        }) => (*status, *retry_after),
         Err(_) => (0, None),
     };
     let error = match (result, &destination) {
@@ -180,8 +221,8 @@ fn decide_outcome(
     };
     // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
     let half_ms = millis(BACKOFF.ceiling(delivery.attempts)) / 2;
-    let delay_ms =
-        millis(retry_after.unwrap_or_default().min(BACKOFF.cap)).max(half_ms + random % (half_ms + 1));
+    let delay_ms = millis(retry_after.unwrap_or_default().min(BACKOFF.cap))
+        .max(half_ms + random % (half_ms + 1));
     AttemptRecord {
         destination,
         event: delivery.event.id,
@@ -195,7 +236,12 @@ fn decide_outcome(
 }
 
 fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
-    let AttemptRecord { destination, event, state, .. } = attempt;
+    let AttemptRecord {
+        destination,
+        event,
+        state,
+        ..
+    } = attempt;
     if let Destination::Receiver(receiver) = destination {
         let result = match state {
             DeliveryState::Delivered => "sent",
@@ -238,24 +284,52 @@ mod tests {
         result: Result<Accepted, DeliveryError>,
         now_ms: u64,
     ) -> AttemptRecord {
-        decide_outcome(Destination::Receiver("ops".parse().unwrap()), delivery, &result, now_ms, 0)
+        decide_outcome(
+            Destination::Receiver("ops".parse().unwrap()),
+            delivery,
+            &result,
+            now_ms,
+            0,
+        )
     }
 
     #[test]
     fn failed_attempt_is_repeated_with_backoff_until_the_retry_period_ends() {
-        let delivery = DeliveryRecord { attempts: 2, retry_until_ms: 100_000, ..DeliveryRecord::default() };
+        let delivery = DeliveryRecord {
+            attempts: 2,
+            retry_until_ms: 100_000,
+            ..DeliveryRecord::default()
+        };
         let decide = |result, now_ms| {
             let attempt = decide(&delivery, result, now_ms);
             (attempt.state, attempt.next_attempt_ms, attempt.status)
         };
-        assert_eq!(decide(TIMED_OUT, 50_000), (DeliveryState::Pending, Some(54_000), 0));
+        assert_eq!(
+            decide(TIMED_OUT, 50_000),
+            (DeliveryState::Pending, Some(54_000), 0)
+        );
         assert_eq!(decide(TIMED_OUT, 100_000), (DeliveryState::Failed, None, 0));
-        let accepted = Accepted { status: 204, ..Accepted::default() };
-        assert_eq!(decide(Ok(accepted), 100_000), (DeliveryState::Delivered, None, 204));
-        let busy =
-            DeliveryError::Status { origin: String::new(), status: 429, retry_after: Some(Duration::MAX) };
-        assert_eq!(decide(Err(busy), 0), (DeliveryState::Pending, Some(900_000), 429));
-        assert_eq!(decide(Err(DeliveryError::Rejected(String::new())), 0), (DeliveryState::Failed, None, 0));
+        let accepted = Accepted {
+            status: 204,
+            ..Accepted::default()
+        };
+        assert_eq!(
+            decide(Ok(accepted), 100_000),
+            (DeliveryState::Delivered, None, 204)
+        );
+        let busy = DeliveryError::Status {
+            origin: String::new(),
+            status: 429,
+            retry_after: Some(Duration::MAX),
+        };
+        assert_eq!(
+            decide(Err(busy), 0),
+            (DeliveryState::Pending, Some(900_000), 429)
+        );
+        assert_eq!(
+            decide(Err(DeliveryError::Rejected(String::new())), 0),
+            (DeliveryState::Failed, None, 0)
+        );
     }
 
     #[test]
@@ -270,7 +344,10 @@ mod tests {
         }
         assert_eq!(now_ms / 3_600_000, 6);
         assert!((20..60).contains(&waits.len()), "{waits:?}");
-        assert!(waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000, "{waits:?}");
+        assert!(
+            waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000,
+            "{waits:?}"
+        );
     }
 
     #[tokio::test]
@@ -279,7 +356,10 @@ mod tests {
         let with_receiver = event_task(&dir).await;
         assert_eq!(run_for(&with_receiver, 0..20, &["a"]).await.len(), 1);
         let task = Arc::into_inner(with_receiver).unwrap();
-        let task = Arc::new(EventTask { receivers: Receivers::new(Vec::new(), ""), ..task });
+        let task = Arc::new(EventTask {
+            receivers: Receivers::new(Vec::new(), ""),
+            ..task
+        });
         let mut deliverer = Deliverer::default();
         deliverer.save_and_start(&task).await.unwrap();
         assert!(deliverer.requests.is_empty());
@@ -290,8 +370,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let task = event_task(&dir).await;
         let delivery = run_for(&task, 0..20, &["a"]).await.remove(0);
-        let mut deliverer =
-            Deliverer { unsaved: vec![decide(&delivery, TIMED_OUT, 20_000)], ..Deliverer::default() };
+        let mut deliverer = Deliverer {
+            unsaved: vec![decide(&delivery, TIMED_OUT, 20_000)],
+            ..Deliverer::default()
+        };
         deliverer.retry_unsaved_alerts(&task).await.unwrap();
         assert_eq!((deliverer.unsaved.len(), deliverer.requests.len()), (0, 1));
     }
@@ -299,7 +381,10 @@ mod tests {
     #[test]
     fn email_retry_goes_only_to_remaining_recipients() {
         let mut delivery = Notification::new(0).to_delivery();
-        let deferred = DeliveryError::Email { reason: "greylisted".into(), remaining: vec!["b@x".into()] };
+        let deferred = DeliveryError::Email {
+            reason: "greylisted".into(),
+            remaining: vec!["b@x".into()],
+        };
         delivery.remaining = decide(&delivery, Err(deferred), 0).remaining;
         assert_eq!(decide(&delivery, TIMED_OUT, 0).remaining, ["b@x"]);
     }

@@ -35,7 +35,10 @@ enum MailError {
     #[error(transparent)]
     Read(#[from] ReceiverError),
     #[error("invalid email address `{address}`: {source}")]
-    Address { address: String, source: AddressError },
+    Address {
+        address: String,
+        source: AddressError,
+    },
     #[error(transparent)]
     Build(#[from] lettre::error::Error),
     #[error("{}", describe_smtp_error(.0))]
@@ -44,7 +47,10 @@ enum MailError {
 
 fn describe_smtp_error(error: &SmtpError) -> String {
     match TlsFailure::find(error) {
-        Some(failure) => format!("TLS handshake failed: {failure}{}", failure.strict_ca_advice("ca")),
+        Some(failure) => format!(
+            "TLS handshake failed: {failure}{}",
+            failure.strict_ca_advice("ca")
+        ),
         None => error.to_string(),
     }
 }
@@ -63,11 +69,18 @@ pub(crate) async fn send(
         .filter(|to| remaining.is_empty() || remaining.contains(&address_to_string(to)))
         .collect();
     let server = format!("{}:{}", config.server.host, config.server.port);
-    let failed = |reason| DeliveryError::Email { reason, remaining: remaining.to_vec() };
-    let email = build_email(config, notification, source).map_err(|error| failed(error.to_string()))?;
+    let failed = |reason| DeliveryError::Email {
+        reason,
+        remaining: remaining.to_vec(),
+    };
+    let email =
+        build_email(config, notification, source).map_err(|error| failed(error.to_string()))?;
     let connected = connect(config, ca).await;
-    let mut connection =
-        connected.map_err(|error| failed(format!("failed to connect to mail server {server}: {error}")))?;
+    let mut connection = connected.map_err(|error| {
+        failed(format!(
+            "failed to connect to mail server {server}: {error}"
+        ))
+    })?;
     let outcome = submit_email(&mut connection, config, &to, &email).await;
     // The outcome is already known, so a failed QUIT does not matter.
     drop(connection.quit().await);
@@ -82,12 +95,17 @@ async fn submit_email(
     email: &[u8],
 ) -> Result<Result<Accepted, DeliveryError>, MailError> {
     let from = parse_address(&config.from)?;
-    connection.command(MailFrom::new(Some(from), Vec::new())).await?;
+    connection
+        .command(MailFrom::new(Some(from), Vec::new()))
+        .await?;
     let mut accepted = 0;
     let mut problems = Vec::new();
     let mut remaining = Vec::new();
     for to in to {
-        match connection.command(Rcpt::new(parse_address(to)?, Vec::new())).await {
+        match connection
+            .command(Rcpt::new(parse_address(to)?, Vec::new()))
+            .await
+        {
             Ok(_) => accepted += 1,
             Err(error) if error.is_permanent() => {
                 problems.push(format!("recipient {} was rejected: {error}", to.as_str()))
@@ -109,19 +127,39 @@ async fn submit_email(
     } else if accepted == 0 && !problems.is_empty() {
         Err(DeliveryError::Rejected(reason))
     } else {
-        Ok(Accepted { status: 0, warning: reason })
+        Ok(Accepted {
+            status: 0,
+            warning: reason,
+        })
     })
 }
 
-async fn connect(config: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpConnection, MailError> {
-    let SmtpServer { host, port, user, tls } = &config.server;
+async fn connect(
+    config: &EmailConfig,
+    ca: Option<&Path>,
+) -> Result<AsyncSmtpConnection, MailError> {
+    let SmtpServer {
+        host,
+        port,
+        user,
+        tls,
+    } = &config.server;
     let hello = ClientId::Domain(domain_of(&config.from).to_owned());
     let parameters = || tls_parameters(host, ca);
-    let implicit_tls = if *tls == SmtpTlsMode::Implicit { Some(parameters()?) } else { None };
+    let implicit_tls = if *tls == SmtpTlsMode::Implicit {
+        Some(parameters()?)
+    } else {
+        None
+    };
     let server = (host.as_str(), *port);
-    let mut connection =
-        AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT_TIMEOUT), &hello, implicit_tls, None)
-            .await?;
+    let mut connection = AsyncSmtpConnection::connect_tokio1(
+        server,
+        Some(CONNECT_TIMEOUT),
+        &hello,
+        implicit_tls,
+        None,
+    )
+    .await?;
     if *tls == SmtpTlsMode::StartTls {
         connection.starttls(parameters()?, &hello).await?;
     }
@@ -129,7 +167,9 @@ async fn connect(config: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpCon
         // Read for every notification, so that a rotated password takes effect without a restart.
         let password = read_file(file)?.trim_end_matches(['\r', '\n']).to_owned();
         let credentials = Credentials::new(user.clone(), password);
-        connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials).await?;
+        connection
+            .auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
+            .await?;
     }
     Ok(connection)
 }
@@ -138,7 +178,9 @@ fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailEr
     let mut parameters = TlsParameters::builder(host.to_owned());
     if let Some(file) = ca {
         let root = Certificate::from_pem(read_file(file)?.as_bytes())?;
-        parameters = parameters.certificate_store(CertificateStore::None).add_root_certificate(root);
+        parameters = parameters
+            .certificate_store(CertificateStore::None)
+            .add_root_certificate(root);
     }
     Ok(parameters.build()?)
 }
@@ -149,13 +191,18 @@ fn build_email(
     notification: &Notification,
     source: &str,
 ) -> Result<Vec<u8>, MailError> {
-    let mailbox = |address: &EmailAddress| parse_address(address).map(|address| Mailbox::new(None, address));
+    let mailbox =
+        |address: &EmailAddress| parse_address(address).map(|address| Mailbox::new(None, address));
     let date = std::time::UNIX_EPOCH + Duration::from_millis(notification.created_ms);
     let mut email = Email::builder()
         .from(mailbox(&config.from)?)
         .subject(format!("[Warren] {}", render::subject(notification)))
         .date(date)
-        .message_id(Some(format!("<{}@{}>", notification.id, domain_of(&config.from))))
+        .message_id(Some(format!(
+            "<{}@{}>",
+            notification.id,
+            domain_of(&config.from)
+        )))
         .header(header::ContentType::TEXT_PLAIN)
         // Suppresses automatic replies (RFC 3834, section 5).
         .raw_header(header::HeaderValue::new(
@@ -172,11 +219,17 @@ fn parse_address(address: &EmailAddress) -> Result<Address, MailError> {
     address
         .as_str()
         .parse()
-        .map_err(|source| MailError::Address { address: address_to_string(address), source })
+        .map_err(|source| MailError::Address {
+            address: address_to_string(address),
+            source,
+        })
 }
 
 fn domain_of(address: &EmailAddress) -> &str {
-    address.as_str().rsplit_once('@').map_or("localhost", |(_, domain)| domain)
+    address
+        .as_str()
+        .rsplit_once('@')
+        .map_or("localhost", |(_, domain)| domain)
 }
 
 fn address_to_string(address: &EmailAddress) -> String {

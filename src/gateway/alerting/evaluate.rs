@@ -55,7 +55,10 @@ pub(crate) enum GroupEvaluation {
 
 impl AlertEvaluator {
     pub(crate) const fn new(now_ms: u64) -> Self {
-        Self { started_ms: now_ms, seen_agents: BTreeSet::new() }
+        Self {
+            started_ms: now_ms,
+            seen_agents: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn evaluate(
@@ -66,12 +69,25 @@ impl AlertEvaluator {
         is_revoked: impl Fn(AgentId) -> bool,
         now_ms: u64,
     ) -> GroupEvaluation {
-        let has_tunnel =
-            |id: &AgentId| group.members.get(id).is_some_and(|member| !member.tunnels.is_empty());
-        self.seen_agents.extend(group.members.keys().filter(|id| has_tunnel(id)));
-        self.seen_agents.extend(report.evaluation.remote_agents.keys());
-        let members = || group.view.iter().flat_map(|view| &view.members).filter(|(id, _)| !is_revoked(**id));
-        let mut enabled = members().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
+        let has_tunnel = |id: &AgentId| {
+            group
+                .members
+                .get(id)
+                .is_some_and(|member| !member.tunnels.is_empty())
+        };
+        self.seen_agents
+            .extend(group.members.keys().filter(|id| has_tunnel(id)));
+        self.seen_agents
+            .extend(report.evaluation.remote_agents.keys());
+        let members = || {
+            group
+                .view
+                .iter()
+                .flat_map(|view| &view.members)
+                .filter(|(id, _)| !is_revoked(**id))
+        };
+        let mut enabled =
+            members().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
         let in_grace_period = now_ms.saturating_sub(self.started_ms)
             < millis(Timing::current().reconnect_grace)
             && !enabled.all(|(id, _)| self.seen_agents.contains(id));
@@ -79,13 +95,26 @@ impl AlertEvaluator {
         if in_grace_period || members().next().is_none() && !is_connected {
             return GroupEvaluation::Unknown;
         }
-        let rules = GroupRules { group, report, names };
-        let agents = report.evaluation.members.iter().filter(|(id, _)| !is_revoked(**id));
-        let mut alerts: Vec<Alert> =
-            agents.flat_map(|(id, member)| rules.agent_alerts(*id, member)).collect();
+        let rules = GroupRules {
+            group,
+            report,
+            names,
+        };
+        let agents = report
+            .evaluation
+            .members
+            .iter()
+            .filter(|(id, _)| !is_revoked(**id));
+        let mut alerts: Vec<Alert> = agents
+            .flat_map(|(id, member)| rules.agent_alerts(*id, member))
+            .collect();
         alerts.extend(rules.group_alerts(&alerts));
         alerts.extend(rules.resource_alerts());
-        if is_connected { GroupEvaluation::Connected(alerts) } else { GroupEvaluation::Disconnected(alerts) }
+        if is_connected {
+            GroupEvaluation::Connected(alerts)
+        } else {
+            GroupEvaluation::Disconnected(alerts)
+        }
     }
 }
 
@@ -98,25 +127,50 @@ struct GroupRules<'a> {
 
 impl GroupRules<'_> {
     fn agent_alerts(&self, id: AgentId, member: &MemberAssessment) -> Vec<Alert> {
-        let in_group = self.group.view.as_ref().and_then(|view| view.members.get(&id));
+        let in_group = self
+            .group
+            .view
+            .as_ref()
+            .and_then(|view| view.members.get(&id));
         if in_group.is_some_and(|member| member.admin_state != MemberAdminState::Enabled) {
             return Vec::new();
         }
-        let name = self.names.get(&id).map(Name::as_str).or(in_group.map(|member| member.name.as_str()));
+        let name = self
+            .names
+            .get(&id)
+            .map(Name::as_str)
+            .or(in_group.map(|member| member.name.as_str()));
         let alert = |kind, cause: &Condition, reason: &str| {
-            new_alert(kind, id.to_string(), name.unwrap_or_default(), cause, reason)
+            new_alert(
+                kind,
+                id.to_string(),
+                name.unwrap_or_default(),
+                cause,
+                reason,
+            )
         };
         let expiring = member.conditions.get(ConditionKind::CertificateExpiring);
-        let expiring = expiring.map(|cause| alert(AlertKind::CertificateExpiring, cause, &cause.detail));
+        let expiring =
+            expiring.map(|cause| alert(AlertKind::CertificateExpiring, cause, &cause.detail));
         let needs_repair = |condition: &&Condition| {
-            condition.kind.severity() > Severity::Info && condition.kind != ConditionKind::CertificateExpiring
+            condition.kind.severity() > Severity::Info
+                && condition.kind != ConditionKind::CertificateExpiring
         };
         let health = match member.status {
             // A member that was removed from its group has no part in the group's availability.
-            MemberStatus::NoResponse if in_group.is_some() => member.conditions.worst().map(|cause| {
-                let expected = self.group.members.get(&id).is_some_and(|seen| seen.stopped || seen.in_drill);
-                Alert { expected, ..alert(AlertKind::AgentNotResponding, cause, &member.reason) }
-            }),
+            MemberStatus::NoResponse if in_group.is_some() => {
+                member.conditions.worst().map(|cause| {
+                    let expected = self
+                        .group
+                        .members
+                        .get(&id)
+                        .is_some_and(|seen| seen.stopped || seen.in_drill);
+                    Alert {
+                        expected,
+                        ..alert(AlertKind::AgentNotResponding, cause, &member.reason)
+                    }
+                })
+            }
             MemberStatus::Degraded => {
                 let cause = member.conditions.iter().find(needs_repair);
                 cause.map(|cause| alert(AlertKind::AgentDegraded, cause, &member.reason))
@@ -137,12 +191,19 @@ impl GroupRules<'_> {
     fn group_alerts(&self, agents: &[Alert]) -> Vec<Alert> {
         let alert = |cause: &Condition| {
             let with = |kind, reason: &str| {
-                new_alert(kind, self.group.group.to_string(), &self.group.label, cause, reason)
+                new_alert(
+                    kind,
+                    self.group.group.to_string(),
+                    &self.group.label,
+                    cause,
+                    reason,
+                )
             };
             match (cause.kind, cause.kind.severity()) {
                 (ConditionKind::NoAgentsServing, _) => {
-                    let mut unresponsive =
-                        agents.iter().filter(|alert| alert.kind == AlertKind::AgentNotResponding);
+                    let mut unresponsive = agents
+                        .iter()
+                        .filter(|alert| alert.kind == AlertKind::AgentNotResponding);
                     Some(Alert {
                         expected: unresponsive.all(|alert| alert.expected),
                         ..with(AlertKind::GroupDown, "")
@@ -152,28 +213,45 @@ impl GroupRules<'_> {
                 (ConditionKind::NoAgents, _) | (_, Severity::Info) => None,
                 (ConditionKind::NoQuorum, _) => Some(with(AlertKind::NoQuorum, &cause.detail)),
                 // Allow time to install the other agents, or to restart one. A crash has its own alert.
-                (ConditionKind::FewerAgentsThanExpected, _) => {
-                    Some(Alert { expected: true, ..with(AlertKind::GroupDegraded, &cause.to_string()) })
-                }
+                (ConditionKind::FewerAgentsThanExpected, _) => Some(Alert {
+                    expected: true,
+                    ..with(AlertKind::GroupDegraded, &cause.to_string())
+                }),
                 (_, Severity::Critical) => Some(with(AlertKind::GroupDown, &cause.to_string())),
                 (_, Severity::Warning) => Some(with(AlertKind::GroupDegraded, &cause.to_string())),
             }
         };
-        let mut alerts: Vec<Alert> = self.report.evaluation.conditions.iter().filter_map(alert).collect();
+        let mut alerts: Vec<Alert> = self
+            .report
+            .evaluation
+            .conditions
+            .iter()
+            .filter_map(alert)
+            .collect();
         alerts.dedup_by_key(|alert| alert.kind);
         alerts
     }
 
     fn resource_alerts(&self) -> impl Iterator<Item = Alert> {
-        self.report.evaluation.resources.iter().filter_map(|(resource, conditions)| {
-            let cause = conditions.worst().filter(|_| !conditions.is_ready())?;
-            let reason = if cause.kind == ConditionKind::TargetDown {
-                cause.detail.clone()
-            } else {
-                cause.to_string()
-            };
-            Some(new_alert(AlertKind::ResourceDown, resource.to_string(), resource.as_str(), cause, &reason))
-        })
+        self.report
+            .evaluation
+            .resources
+            .iter()
+            .filter_map(|(resource, conditions)| {
+                let cause = conditions.worst().filter(|_| !conditions.is_ready())?;
+                let reason = if cause.kind == ConditionKind::TargetDown {
+                    cause.detail.clone()
+                } else {
+                    cause.to_string()
+                };
+                Some(new_alert(
+                    AlertKind::ResourceDown,
+                    resource.to_string(),
+                    resource.as_str(),
+                    cause,
+                    &reason,
+                ))
+            })
     }
 }
 
@@ -181,7 +259,14 @@ fn new_alert(kind: AlertKind, id: String, name: &str, cause: &Condition, reason:
     let name = sanitize_line(name);
     let reason = sanitize_line(reason);
     let condition = cause.kind.code().to_owned();
-    Alert { kind, id, name, reason, condition, expected: false }
+    Alert {
+        kind,
+        id,
+        name,
+        reason,
+        condition,
+        expected: false,
+    }
 }
 
 /// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no longer
@@ -198,13 +283,25 @@ pub(crate) fn determine_resolution(
         | AlertKind::GatewayDegraded => AlertResolution::Recovered,
         AlertKind::ResourceDown => {
             let exists = view.resources.keys().any(|name| name.as_str() == alert.id);
-            if exists { AlertResolution::Recovered } else { AlertResolution::Deleted }
+            if exists {
+                AlertResolution::Recovered
+            } else {
+                AlertResolution::Deleted
+            }
         }
-        AlertKind::AgentNotResponding | AlertKind::AgentDegraded | AlertKind::CertificateExpiring => {
-            let id = alert.id.parse::<AgentId>().ok().filter(|id| !is_revoked(*id));
+        AlertKind::AgentNotResponding
+        | AlertKind::AgentDegraded
+        | AlertKind::CertificateExpiring => {
+            let id = alert
+                .id
+                .parse::<AgentId>()
+                .ok()
+                .filter(|id| !is_revoked(*id));
             match id.and_then(|id| view.members.get(&id)) {
                 None => AlertResolution::Removed,
-                Some(agent) if agent.admin_state == MemberAdminState::Enabled => AlertResolution::Recovered,
+                Some(agent) if agent.admin_state == MemberAdminState::Enabled => {
+                    AlertResolution::Recovered
+                }
                 Some(_) => AlertResolution::OutOfService,
             }
         }
@@ -217,7 +314,9 @@ pub(crate) fn sanitize_line(text: &str) -> String {
 }
 
 /// Returns the alerts of one group that are in every gateway's report, or `None` if there is no report.
-pub(crate) fn intersect_alerts<'a>(mut reports: impl Iterator<Item = &'a Vec<Alert>>) -> Option<Vec<Alert>> {
+pub(crate) fn intersect_alerts<'a>(
+    mut reports: impl Iterator<Item = &'a Vec<Alert>>,
+) -> Option<Vec<Alert>> {
     let mut common = reports.next()?.clone();
     for other in reports {
         common.retain_mut(|alert| {

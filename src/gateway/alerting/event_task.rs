@@ -43,9 +43,13 @@ impl EventTask {
     /// Runs until `stop` is canceled, then releases the lease so that another gateway can take over.
     pub async fn run(self, stop: CancellationToken) {
         // Prometheus cannot compute a rate from a counter's first sample.
-        EVENT_TYPES.into_iter().for_each(|kind| metrics::count_lifecycle_event(kind, 0));
+        EVENT_TYPES
+            .into_iter()
+            .for_each(|kind| metrics::count_lifecycle_event(kind, 0));
         metrics::count_webhook_attempts("delivered", 0);
-        ["failed", "evicted"].into_iter().for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
+        ["failed", "evicted"]
+            .into_iter()
+            .for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
         let task = Arc::new(self);
         let observations = watch::Sender::default();
         let work = async {
@@ -66,7 +70,9 @@ impl EventTask {
             metrics::set_pending_deliveries(0);
             if self.acquire_lease(observations).await == Some(true) {
                 if self.store.is_shared() {
-                    info!("event lease acquired; this gateway now sends alerts and lifecycle events");
+                    info!(
+                        "event lease acquired; this gateway now sends alerts and lifecycle events"
+                    );
                 }
                 let recorded = Notify::new();
                 tokio::select! {
@@ -89,7 +95,9 @@ impl EventTask {
             let started = Instant::now();
             let acquired = self.acquire_lease(observations).await;
             // Even if this renewal succeeded, another gateway may have held the lease since it expired.
-            if acquired == Some(false) || self.store.is_shared() && renewed_at.elapsed() >= LEASE_TTL {
+            if acquired == Some(false)
+                || self.store.is_shared() && renewed_at.elapsed() >= LEASE_TTL
+            {
                 return;
             }
             if acquired.is_some() {
@@ -104,9 +112,18 @@ impl EventTask {
         if self.receivers.is_empty() && observations.borrow().peer_has_receivers {
             return Some(false);
         }
-        let acquired = self.store.lease().acquire(self.gateway, LEASE_TTL.as_secs()).await;
+        let acquired = self
+            .store
+            .lease()
+            .acquire(self.gateway, LEASE_TTL.as_secs())
+            .await;
         acquired
-            .inspect_err(|error| debug!(error = error as &dyn Error, "failed to acquire the event lease"))
+            .inspect_err(|error| {
+                debug!(
+                    error = error as &dyn Error,
+                    "failed to acquire the event lease"
+                )
+            })
             .ok()
     }
 }

@@ -26,8 +26,9 @@ impl InFlight {
         if self.0.contains_key(&(due.destination.clone(), due.event)) {
             return false;
         }
-        let count =
-            |matches: &dyn Fn(&DueDelivery) -> bool| self.0.values().filter(|other| matches(other)).count();
+        let count = |matches: &dyn Fn(&DueDelivery) -> bool| {
+            self.0.values().filter(|other| matches(other)).count()
+        };
         let same_lane =
             count(&|other| other.destination == due.destination && other.customer == due.customer);
         let has_room = if due.is_global {
@@ -35,7 +36,11 @@ impl InFlight {
         } else {
             count(&|other| !other.is_global && other.customer == due.customer) < MAX_PER_CUSTOMER
                 && count(&|other| !other.is_global)
-                    < if due.attempts == 0 { MAX_REQUESTS } else { MAX_REQUESTS_FOR_RETRY }
+                    < if due.attempts == 0 {
+                        MAX_REQUESTS
+                    } else {
+                        MAX_REQUESTS_FOR_RETRY
+                    }
         };
         has_room && same_lane < MAX_PER_WEBHOOK_AND_CUSTOMER as usize
     }
@@ -66,7 +71,10 @@ mod tests {
     }
 
     fn try_start(in_flight: &mut InFlight, due: DueDelivery) -> bool {
-        in_flight.may_start(&due).then(|| in_flight.start(due)).is_some()
+        in_flight
+            .may_start(&due)
+            .then(|| in_flight.start(due))
+            .is_some()
     }
 
     fn start_all(in_flight: &mut InFlight, all: impl Iterator<Item = DueDelivery>) -> usize {
@@ -76,10 +84,19 @@ mod tests {
     #[test]
     fn one_customer_cannot_take_the_capacity_of_others() {
         let mut in_flight = InFlight::default();
-        assert_eq!(start_all(&mut in_flight, (0..100).map(|event| due(1, 1, event))), 4);
-        assert_eq!(start_all(&mut in_flight, (2..100).map(|webhook| due(webhook, 1, 0))), 4);
+        assert_eq!(
+            start_all(&mut in_flight, (0..100).map(|event| due(1, 1, event))),
+            4
+        );
+        assert_eq!(
+            start_all(&mut in_flight, (2..100).map(|webhook| due(webhook, 1, 0))),
+            4
+        );
         assert!(try_start(&mut in_flight, due(200, 2, 0)));
-        assert!(!try_start(&mut in_flight, due(200, 2, 0)), "it is in flight already");
+        assert!(
+            !try_start(&mut in_flight, due(200, 2, 0)),
+            "it is in flight already"
+        );
         in_flight.finish(due(1, 1, 0).destination, EventId::first_at(0));
         assert!(try_start(&mut in_flight, due(1, 1, 50)));
     }
@@ -87,11 +104,32 @@ mod tests {
     #[test]
     fn many_dead_endpoints_leave_room_for_first_attempts_and_global_webhooks() {
         let mut in_flight = InFlight::default();
-        let retries = (1..1_000).map(|number| DueDelivery { attempts: 3, ..due(number, number, 0) });
+        let retries = (1..1_000).map(|number| DueDelivery {
+            attempts: 3,
+            ..due(number, number, 0)
+        });
         assert_eq!(start_all(&mut in_flight, retries), 128);
-        assert_eq!(start_all(&mut in_flight, (1_000..2_000).map(|number| due(number, number, 0))), 128);
-        let global = |customer, event| DueDelivery { is_global: true, ..due(5_000, customer, event) };
-        assert_eq!(start_all(&mut in_flight, (0..100).map(|event| global(1, event))), 4);
-        assert_eq!(start_all(&mut in_flight, (100..200).map(|number| global(number, number))), 28);
+        assert_eq!(
+            start_all(
+                &mut in_flight,
+                (1_000..2_000).map(|number| due(number, number, 0))
+            ),
+            128
+        );
+        let global = |customer, event| DueDelivery {
+            is_global: true,
+            ..due(5_000, customer, event)
+        };
+        assert_eq!(
+            start_all(&mut in_flight, (0..100).map(|event| global(1, event))),
+            4
+        );
+        assert_eq!(
+            start_all(
+                &mut in_flight,
+                (100..200).map(|number| global(number, number))
+            ),
+            28
+        );
     }
 }

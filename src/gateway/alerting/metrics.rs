@@ -76,7 +76,8 @@ pub(crate) fn set_pending_deliveries(count: u32) {
 }
 
 pub(crate) fn count_notification(receiver: &Name, result: &'static str) {
-    counter!(NOTIFICATIONS_TOTAL, "receiver" => receiver.to_string(), "result" => result).increment(1);
+    counter!(NOTIFICATIONS_TOTAL, "receiver" => receiver.to_string(), "result" => result)
+        .increment(1);
 }
 
 pub(crate) fn set_pending_groups(receiver: &Name, groups: usize) {

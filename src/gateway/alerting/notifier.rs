@@ -54,13 +54,21 @@ struct Notifier {
 
 impl GroupAlerts {
     pub(crate) fn of_gateways(active: Vec<Alert>) -> Self {
-        Self { id: String::new(), label: GATEWAYS_LABEL.to_owned(), active: Some(active), table: None }
+        Self {
+            id: String::new(),
+            label: GATEWAYS_LABEL.to_owned(),
+            active: Some(active),
+            table: None,
+        }
     }
 }
 
 pub(crate) fn is_store_outage(alert: &Alert) -> bool {
     let kind = ConditionKind::from_code(&alert.condition);
-    matches!(kind, Some(ConditionKind::StoreUnreachable | ConditionKind::StoreReadOnly))
+    matches!(
+        kind,
+        Some(ConditionKind::StoreUnreachable | ConditionKind::StoreReadOnly)
+    )
 }
 
 /// Queues notifications in the store until it is dropped. Notifies `recorded` of each change.
@@ -76,7 +84,12 @@ pub(crate) async fn run(
         let has_changed = timeout(2 * TICK, observations.changed()).await.is_ok();
         let observation = observations.borrow_and_update().clone();
         let result = notifier
-            .tick(task, has_changed.then_some(observation.alerts.as_slice()), recorded, now_ms())
+            .tick(
+                task,
+                has_changed.then_some(observation.alerts.as_slice()),
+                recorded,
+                now_ms(),
+            )
             .await;
         warn_once(&mut has_failed, result, "failed to record alerts, retrying");
     }
@@ -86,9 +99,16 @@ pub(crate) async fn run(
 pub(crate) async fn report_store_outages(task: &Arc<EventTask>) {
     let mut notifier = Notifier::default();
     while !task.receivers.is_empty() {
-        let active = (task.gateway_alerts)().into_iter().filter(is_store_outage).collect();
+        let active = (task.gateway_alerts)()
+            .into_iter()
+            .filter(is_store_outage)
+            .collect();
         notifier.track(task, &[GroupAlerts::of_gateways(active)], now_ms());
-        let batches = task.receivers.names().filter_map(|name| notifier.take_batch(name, now_ms())).collect();
+        let batches = task
+            .receivers
+            .names()
+            .filter_map(|name| notifier.take_batch(name, now_ms()))
+            .collect();
         notifier.send_unstored(task, batches);
         sleep(TICK).await;
     }
@@ -104,8 +124,10 @@ impl Notifier {
     ) -> Result<()> {
         let mut in_flight = Vec::new();
         for name in task.receivers.names() {
-            in_flight
-                .push((name, default_if_disk_full(task, count_groups_in_flight(&task.store, name).await)?));
+            in_flight.push((
+                name,
+                default_if_disk_full(task, count_groups_in_flight(&task.store, name).await)?,
+            ));
         }
         // From here on, the state runs ahead of the store. It is loaded again unless `self.saved` is put back.
         let saved = match self.saved.take() {
@@ -131,8 +153,14 @@ impl Notifier {
             self.saved = Some(saved);
             return Ok(());
         }
-        let result = task.store.notifier().save_state(task.gateway, &saved, &state, &batches).await;
-        self.is_disk_full = result.as_ref().is_err_and(|error| is_disk_full(task, error));
+        let result = task
+            .store
+            .notifier()
+            .save_state(task.gateway, &saved, &state, &batches)
+            .await;
+        self.is_disk_full = result
+            .as_ref()
+            .is_err_and(|error| is_disk_full(task, error));
         if self.is_disk_full {
             // No other gateway can take over, so this only risks a duplicate after a restart.
             self.send_unstored(task, batches);
@@ -148,37 +176,63 @@ impl Notifier {
     async fn load(&mut self, task: &EventTask) -> Result<BTreeMap<String, String>> {
         let saved = default_if_disk_full(task, task.store.notifier().load_state().await)?;
         // Alerts that have not fired yet are not saved, and keep their start time.
-        self.trackers.values_mut().for_each(|tracker| tracker.restore(Vec::new()));
+        self.trackers
+            .values_mut()
+            .for_each(|tracker| tracker.restore(Vec::new()));
         for (key, value) in &saved {
             if let Some(id) = key.strip_prefix(GROUP_KEY_PREFIX)
                 && let Ok(fired) = serde_json::from_str(value)
             {
-                self.trackers.entry(id.to_owned()).or_default().restore(fired);
+                self.trackers
+                    .entry(id.to_owned())
+                    .or_default()
+                    .restore(fired);
             }
         }
-        self.outboxes =
-            task.receivers.names().map(|name| (name.clone(), Outbox::load(&saved, name))).collect();
+        self.outboxes = task
+            .receivers
+            .names()
+            .map(|name| (name.clone(), Outbox::load(&saved, name)))
+            .collect();
         Ok(saved)
     }
 
     fn snapshot(&self) -> BTreeMap<String, String> {
         let trackers = self.trackers.iter().filter_map(|(id, tracker)| {
             let fired = Some(tracker.snapshot()).filter(|fired| !fired.is_empty())?;
-            Some((format!("{GROUP_KEY_PREFIX}{id}"), serde_json::to_string(&fired).ok()?))
+            Some((
+                format!("{GROUP_KEY_PREFIX}{id}"),
+                serde_json::to_string(&fired).ok()?,
+            ))
         });
-        trackers.chain(self.outboxes.iter().filter_map(|(name, outbox)| outbox.to_entry(name))).collect()
+        trackers
+            .chain(
+                self.outboxes
+                    .iter()
+                    .filter_map(|(name, outbox)| outbox.to_entry(name)),
+            )
+            .collect()
     }
 
     /// Updates every alert, and adds the changes to the outboxes of the subscribed receivers.
     fn track(&mut self, task: &EventTask, groups: &[GroupAlerts], now_ms: u64) {
-        for GroupAlerts { id, label, active, table } in groups {
+        for GroupAlerts {
+            id,
+            label,
+            active,
+            table,
+        } in groups
+        {
             let Some(active) = active else { continue };
             let tracker = self.trackers.entry(id.clone()).or_default();
-            let Some(mut changes) = tracker.update(active, now_ms) else { continue };
+            let Some(mut changes) = tracker.update(active, now_ms) else {
+                continue;
+            };
             if let Some(table) = table {
                 for fired in &mut changes.resolved {
-                    fired.resolution =
-                        determine_resolution(&fired.alert, table, |id| task.registry.is_revoked(id));
+                    fired.resolution = determine_resolution(&fired.alert, table, |id| {
+                        task.registry.is_revoked(id)
+                    });
                 }
             }
             info!(
@@ -187,29 +241,50 @@ impl Notifier {
                 resolved = changes.resolved.len(),
                 "alert state changed"
             );
-            let group = GroupChanges { id: id.clone(), label: label.clone(), changes };
+            let group = GroupChanges {
+                id: id.clone(),
+                label: label.clone(),
+                changes,
+            };
             for name in task.receivers.subscribed_to(&group) {
-                self.outboxes.entry(name.clone()).or_default().enqueue(group.clone(), now_ms);
+                self.outboxes
+                    .entry(name.clone())
+                    .or_default()
+                    .enqueue(group.clone(), now_ms);
             }
         }
         let existing: BTreeSet<_> = groups.iter().map(|group| &group.id).collect();
-        self.trackers.retain(|id, tracker| existing.contains(id) && !tracker.is_idle());
+        self.trackers
+            .retain(|id, tracker| existing.contains(id) && !tracker.is_idle());
     }
 
     /// Returns the receiver's next notification, if it is due and no unstored one is in flight.
     fn take_batch(&mut self, name: &Name, now_ms: u64) -> Option<(Destination, DeliveryRecord)> {
         let destination = Destination::Receiver(name.clone());
-        if self.unstored.get(&destination).is_some_and(|delivery| !delivery.is_finished()) {
+        if self
+            .unstored
+            .get(&destination)
+            .is_some_and(|delivery| !delivery.is_finished())
+        {
             return None;
         }
         let notification = self.outboxes.get_mut(name)?.take_batch_if_due(now_ms)?;
         Some((destination, notification.to_delivery()))
     }
 
-    fn send_unstored(&mut self, task: &Arc<EventTask>, batches: Vec<(Destination, DeliveryRecord)>) {
+    fn send_unstored(
+        &mut self,
+        task: &Arc<EventTask>,
+        batches: Vec<(Destination, DeliveryRecord)>,
+    ) {
         for (destination, delivery) in batches {
-            let sending = tokio::spawn(deliver_from_memory(task.clone(), destination.clone(), delivery));
-            self.unstored.insert(destination, AbortOnDropHandle::new(sending));
+            let sending = tokio::spawn(deliver_from_memory(
+                task.clone(),
+                destination.clone(),
+                delivery,
+            ));
+            self.unstored
+                .insert(destination, AbortOnDropHandle::new(sending));
         }
     }
 }
@@ -282,14 +357,23 @@ pub(crate) mod tests {
             condition: String::new(),
             expected: false,
         };
-        let group =
-            |id: &&str| GroupAlerts { id: (*id).to_owned(), ..GroupAlerts::of_gateways(vec![alert.clone()]) };
+        let group = |id: &&str| GroupAlerts {
+            id: (*id).to_owned(),
+            ..GroupAlerts::of_gateways(vec![alert.clone()])
+        };
         let alerts: Vec<_> = down.iter().map(group).collect();
         let mut notifier = Notifier::default();
         for second in seconds {
-            notifier.tick(task, Some(&alerts), &Notify::new(), second * 1_000).await.unwrap();
+            notifier
+                .tick(task, Some(&alerts), &Notify::new(), second * 1_000)
+                .await
+                .unwrap();
         }
-        task.store.deliveries().list(&Destination::Receiver(name("ops")), None, None, 9).await.unwrap()
+        task.store
+            .deliveries()
+            .list(&Destination::Receiver(name("ops")), None, None, 9)
+            .await
+            .unwrap()
     }
 
     #[tokio::test]
@@ -298,8 +382,15 @@ pub(crate) mod tests {
         let task = event_task(&dir).await;
         let first = run_for(&task, 0..20, &["a"]).await;
         assert_eq!(first.len(), 1);
-        assert_eq!(run_for(&task, 20..40, &["a", "b", "c"]).await, first, "only one is in flight");
-        assert_eq!(task.receivers.list_status(&task.store).await.unwrap()[0].pending_groups, 3);
+        assert_eq!(
+            run_for(&task, 20..40, &["a", "b", "c"]).await,
+            first,
+            "only one is in flight"
+        );
+        assert_eq!(
+            task.receivers.list_status(&task.store).await.unwrap()[0].pending_groups,
+            3
+        );
 
         let dropped = AttemptRecord {
             destination: Destination::Receiver(name("ops")),
@@ -311,13 +402,25 @@ pub(crate) mod tests {
             error: "status 500".to_owned(),
             remaining: Vec::new(),
         };
-        task.store.deliveries().record_attempts(task.gateway, &[dropped]).await.unwrap();
+        task.store
+            .deliveries()
+            .record_attempts(task.gateway, &[dropped])
+            .await
+            .unwrap();
         assert_eq!(
             run_for(&task, 40..60, &["a", "b", "c"]).await.len(),
             2,
             "the queued changes are sent next"
         );
-        let status = task.receivers.list_status(&task.store).await.unwrap().remove(0);
-        assert_eq!((status.pending_groups, status.last_error.as_str()), (2, "status 500"));
+        let status = task
+            .receivers
+            .list_status(&task.store)
+            .await
+            .unwrap()
+            .remove(0);
+        assert_eq!(
+            (status.pending_groups, status.last_error.as_str()),
+            (2, "status 500")
+        );
     }
 }

@@ -88,7 +88,11 @@ pub(crate) async fn run(task: &EventTask, observations: &watch::Sender<Arc<Obser
     loop {
         ticks.tick().await;
         let result = observer.observe(observations, now_ms()).await;
-        warn_once(&mut has_failed, result, "store unavailable, notifications paused");
+        warn_once(
+            &mut has_failed,
+            result,
+            "store unavailable, notifications paused",
+        );
     }
 }
 
@@ -120,67 +124,134 @@ impl Observer<'_> {
             if number % GROUPS_PER_YIELD == 0 {
                 yield_now().await;
             }
-            let status = self.task.registry.health().evaluate_health(group.group, now_ms);
+            let status = self
+                .task
+                .registry
+                .health()
+                .evaluate_health(group.group, now_ms);
             let report = GroupReport::new(&group, &status.evaluation);
             match report.has_tunnels() {
-                true => evaluation.observed.lifecycle.groups.insert(group.group, report),
+                true => evaluation
+                    .observed
+                    .lifecycle
+                    .groups
+                    .insert(group.group, report),
                 false => evaluation.offline.insert(group.group, report),
             };
             if self.task.store.is_shared() {
                 let agents = describe_local_agents(&group, &status.evaluation);
-                evaluation.observed.agents.extend((!agents.is_empty()).then_some((group.group, agents)));
+                evaluation
+                    .observed
+                    .agents
+                    .extend((!agents.is_empty()).then_some((group.group, agents)));
                 let usage = self.task.registry.own_usage(group.group);
-                evaluation.observed.usage.extend((!usage.is_empty()).then_some((group.group, usage)));
+                evaluation
+                    .observed
+                    .usage
+                    .extend((!usage.is_empty()).then_some((group.group, usage)));
             }
-            evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
+            evaluation
+                .snapshots
+                .extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
             if !needs_alerts {
                 continue;
             }
             let names = self.task.registry.health().agent_names(group.group);
             let is_revoked = |id| self.task.registry.is_revoked(id);
-            match self.evaluator.evaluate(&group, &status, &names, is_revoked, now_ms) {
+            match self
+                .evaluator
+                .evaluate(&group, &status, &names, is_revoked, now_ms)
+            {
                 GroupEvaluation::Unknown => {}
-                GroupEvaluation::Connected(alerts) => {
-                    drop(evaluation.observed.alerts.groups.insert(group.group, alerts))
-                }
+                GroupEvaluation::Connected(alerts) => drop(
+                    evaluation
+                        .observed
+                        .alerts
+                        .groups
+                        .insert(group.group, alerts),
+                ),
                 GroupEvaluation::Disconnected(alerts) => {
                     drop(evaluation.disconnected.insert(group.group, alerts))
                 }
             }
-            evaluation.labels.insert(group.group, group.label.to_string());
+            evaluation
+                .labels
+                .insert(group.group, group.label.to_string());
         }
         evaluation.observed.alerts.port_errors = self.task.registry.health().port_errors();
         evaluation.observed.alerts.gateway = (self.task.gateway_alerts)();
-        evaluation.observed.alerts.gateway.retain(|alert| !is_store_outage(alert));
+        evaluation
+            .observed
+            .alerts
+            .gateway
+            .retain(|alert| !is_store_outage(alert));
         evaluation
     }
 
     fn merge_with_peers(&self, evaluation: LocalEvaluation) -> Observation {
-        let LocalEvaluation { observed, offline, mut disconnected, labels, mut snapshots } = evaluation;
-        let peers = self.peer_reports.iter().map(|(id, (_, report))| (*id, report));
+        let LocalEvaluation {
+            observed,
+            offline,
+            mut disconnected,
+            labels,
+            mut snapshots,
+        } = evaluation;
+        let peers = self
+            .peer_reports
+            .iter()
+            .map(|(id, (_, report))| (*id, report));
         let reports: BTreeMap<_, _> = peers.chain([(self.task.gateway, &observed)]).collect();
-        let gateways = reports.iter().map(|(id, report)| (*id, &report.lifecycle)).collect();
+        let gateways = reports
+            .iter()
+            .map(|(id, report)| (*id, &report.lifecycle))
+            .collect();
         let lifecycle = ClusterObservation::merge(&gateways, &offline, &snapshots);
 
         let about_gateways = reports.values().flat_map(|report| &report.alerts.gateway);
-        let about_gateways: BTreeMap<_, _> =
-            about_gateways.map(|alert| (alert.key(), alert.clone())).collect();
-        let mut alerts = vec![GroupAlerts::of_gateways(about_gateways.into_values().collect())];
+        let about_gateways: BTreeMap<_, _> = about_gateways
+            .map(|alert| (alert.key(), alert.clone()))
+            .collect();
+        let mut alerts = vec![GroupAlerts::of_gateways(
+            about_gateways.into_values().collect(),
+        )];
         for (id, label) in labels {
-            let agreed =
-                intersect_alerts(reports.values().filter_map(|report| report.alerts.groups.get(&id)));
+            let agreed = intersect_alerts(
+                reports
+                    .values()
+                    .filter_map(|report| report.alerts.groups.get(&id)),
+            );
             let active = agreed.or_else(|| disconnected.remove(&id));
-            alerts.push(GroupAlerts { id: id.to_string(), label, active, table: snapshots.remove(&id) });
+            alerts.push(GroupAlerts {
+                id: id.to_string(),
+                label,
+                active,
+                table: snapshots.remove(&id),
+            });
         }
-        let peer_has_receivers = self.peer_reports.values().any(|(_, report)| report.has_receivers);
-        Observation { lifecycle, alerts, peer_has_receivers }
+        let peer_has_receivers = self
+            .peer_reports
+            .values()
+            .any(|(_, report)| report.has_receivers);
+        Observation {
+            lifecycle,
+            alerts,
+            peer_has_receivers,
+        }
     }
 
     /// Publishes this gateway's report for its peers if it has changed.
-    async fn publish_report(&mut self, observed: &PublishedReport, now_ms: u64) -> Result<(), StoreError> {
+    async fn publish_report(
+        &mut self,
+        observed: &PublishedReport,
+        now_ms: u64,
+    ) -> Result<(), StoreError> {
         let text = serde_json::to_string(observed).unwrap_or_default();
         if text != self.published {
-            self.task.store.observations().save(self.task.gateway, now_ms, &text).await?;
+            self.task
+                .store
+                .observations()
+                .save(self.task.gateway, now_ms, &text)
+                .await?;
             self.published = text;
         }
         Ok(())
@@ -190,20 +261,37 @@ impl Observer<'_> {
     /// because an agent that appears to be down may be connected to that peer.
     async fn load_peer_reports(&mut self) -> Result<bool, StoreError> {
         let reports = self.task.store.observations().list().await?;
-        self.peer_reports.retain(|id, _| reports.iter().any(|report| report.gateway == *id));
+        self.peer_reports
+            .retain(|id, _| reports.iter().any(|report| report.gateway == *id));
         let mut is_complete = true;
-        for report in reports.into_iter().filter(|report| report.gateway != self.task.gateway) {
+        for report in reports
+            .into_iter()
+            .filter(|report| report.gateway != self.task.gateway)
+        {
             let Some(created_ms) = report.created_ms else {
                 debug!(gateway = %report.gateway, "waiting for health report from peer gateway");
                 is_complete = false;
                 continue;
             };
-            if self.peer_reports.get(&report.gateway).is_some_and(|(known, _)| *known == created_ms) {
+            if self
+                .peer_reports
+                .get(&report.gateway)
+                .is_some_and(|(known, _)| *known == created_ms)
+            {
                 continue;
             }
-            let text = self.task.store.observations().get(report.gateway).await?.unwrap_or_default();
+            let text = self
+                .task
+                .store
+                .observations()
+                .get(report.gateway)
+                .await?
+                .unwrap_or_default();
             match serde_json::from_str(&text) {
-                Ok(observed) => drop(self.peer_reports.insert(report.gateway, (created_ms, observed))),
+                Ok(observed) => drop(
+                    self.peer_reports
+                        .insert(report.gateway, (created_ms, observed)),
+                ),
                 // A newer version may report alert types that this one cannot parse.
                 Err(_) => {
                     is_complete = false;
@@ -223,10 +311,20 @@ impl Observer<'_> {
                 port_errors.entry(*group).or_default().extend(errors);
             }
         }
-        self.task.registry.health().set_peer_port_errors(port_errors);
-        self.task.registry.set_remote_agents(self.agents_at_available_peers());
-        let with_agents = self.peer_reports.iter().filter(|(_, (_, report))| !report.agents.is_empty());
-        self.task.peers.set_peers_with_agents(with_agents.map(|(id, _)| *id).collect());
+        self.task
+            .registry
+            .health()
+            .set_peer_port_errors(port_errors);
+        self.task
+            .registry
+            .set_remote_agents(self.agents_at_available_peers());
+        let with_agents = self
+            .peer_reports
+            .iter()
+            .filter(|(_, (_, report))| !report.agents.is_empty());
+        self.task
+            .peers
+            .set_peers_with_agents(with_agents.map(|(id, _)| *id).collect());
         self.task.registry.set_peer_usage(self.usage_at_peers());
         Ok(is_complete)
     }
@@ -234,11 +332,17 @@ impl Observer<'_> {
     fn agents_at_available_peers(&self) -> RemoteAgents {
         let mut all = RemoteAgents::new();
         for peer in self.task.peers.available() {
-            let Some((_, report)) = self.peer_reports.get(&peer.gateway) else { continue };
+            let Some((_, report)) = self.peer_reports.get(&peer.gateway) else {
+                continue;
+            };
             for (group, agents) in &report.agents {
-                let at_peer =
-                    |agent: &RemoteAgent| RemoteAgent { gateway: Some(peer.gateway), ..agent.clone() };
-                all.entry(*group).or_default().extend(agents.iter().map(|(id, agent)| (*id, at_peer(agent))));
+                let at_peer = |agent: &RemoteAgent| RemoteAgent {
+                    gateway: Some(peer.gateway),
+                    ..agent.clone()
+                };
+                all.entry(*group)
+                    .or_default()
+                    .extend(agents.iter().map(|(id, agent)| (*id, at_peer(agent))));
             }
         }
         all
@@ -246,9 +350,17 @@ impl Observer<'_> {
 
     fn usage_at_peers(&self) -> UsageByGroup {
         let mut all = UsageByGroup::new();
-        for (group, agents) in self.peer_reports.values().flat_map(|(_, report)| &report.usage) {
+        for (group, agents) in self
+            .peer_reports
+            .values()
+            .flat_map(|(_, report)| &report.usage)
+        {
             for (id, usage) in agents {
-                all.entry(*group).or_default().entry(*id).or_default().merge(usage);
+                all.entry(*group)
+                    .or_default()
+                    .entry(*id)
+                    .or_default()
+                    .merge(usage);
             }
         }
         all

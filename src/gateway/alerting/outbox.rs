@@ -68,13 +68,21 @@ pub(crate) struct Outbox {
 impl Notification {
     /// Returns an empty notification. Its ID is `msg_` followed by 128 random bits in hex.
     pub(crate) fn new(created_ms: u64) -> Self {
-        Self { id: format!("msg_{:032x}", rand::rng().random::<u128>()), created_ms, ..Self::default() }
+        Self {
+            id: format!("msg_{:032x}", rand::rng().random::<u128>()),
+            created_ms,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn to_delivery(&self) -> DeliveryRecord {
         let data = serde_json::to_string(self).unwrap_or_default();
         DeliveryRecord {
-            event: EventRecord { data, created_ms: self.created_ms, ..EventRecord::default() },
+            event: EventRecord {
+                data,
+                created_ms: self.created_ms,
+                ..EventRecord::default()
+            },
             retry_until_ms: self.created_ms + RETRY_TIMEOUT_MS,
             ..DeliveryRecord::default()
         }
@@ -84,22 +92,32 @@ impl Notification {
 /// Returns the number of groups in the notification that is being delivered to a receiver, or 0 if there is none.
 pub(crate) async fn count_groups_in_flight(store: &Store, receiver: &Name) -> Result<usize> {
     let destination = Destination::Receiver(receiver.clone());
-    let pending = store.deliveries().list(&destination, Some(DeliveryState::Pending), None, 1).await?.pop();
+    let pending = store
+        .deliveries()
+        .list(&destination, Some(DeliveryState::Pending), None, 1)
+        .await?
+        .pop();
     let notification: Option<Notification> =
         pending.and_then(|pending| serde_json::from_str(&pending.event.data).ok());
-    Ok(notification.map_or(0, |notification| notification.groups.len() + notification.omitted_groups))
+    Ok(notification.map_or(0, |notification| {
+        notification.groups.len() + notification.omitted_groups
+    }))
 }
 
 impl Outbox {
     /// Returns the receiver's outbox in the notifier's saved state. It is empty if it is missing or unreadable.
     pub(crate) fn load(saved: &BTreeMap<String, String>, receiver: &Name) -> Self {
         let text = saved.get(&format!("{KEY_PREFIX}{receiver}"));
-        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+        text.and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default()
     }
 
     /// Returns the key and value that [`Self::load`] reads.
     pub(crate) fn to_entry(&self, receiver: &Name) -> Option<(String, String)> {
-        Some((format!("{KEY_PREFIX}{receiver}"), serde_json::to_string(self).ok()?))
+        Some((
+            format!("{KEY_PREFIX}{receiver}"),
+            serde_json::to_string(self).ok()?,
+        ))
     }
 
     pub(crate) fn enqueue(&mut self, group: GroupChanges, now_ms: u64) {
@@ -109,7 +127,8 @@ impl Outbox {
         match self.queued.remove(&group.id) {
             Some(before) => {
                 let changes = before.changes.merge(group.changes);
-                self.queued.insert(group.id.clone(), GroupChanges { changes, ..group });
+                self.queued
+                    .insert(group.id.clone(), GroupChanges { changes, ..group });
             }
             None if self.queued.len() >= MAX_GROUPS => self.omitted_groups += 1,
             None => drop(self.queued.insert(group.id.clone(), group)),
@@ -124,7 +143,8 @@ impl Outbox {
         {
             return None;
         }
-        self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
+        self.sent_ms
+            .retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
         if self.sent_ms.len() >= MAX_NOTIFICATIONS_PER_WINDOW {
             return None;
         }
@@ -154,11 +174,16 @@ impl AlertChanges {
         self.firing.retain(|fired| !has(&later.resolved, fired));
         self.firing.extend(later.firing);
         let mut seen = BTreeSet::new();
-        self.resolved.retain(|fired| seen.insert(fired.alert.key()) || !has(&later.resolved, fired));
+        self.resolved
+            .retain(|fired| seen.insert(fired.alert.key()) || !has(&later.resolved, fired));
         self.resolved.extend(later.resolved);
         let mut still_firing = later.still_firing;
         still_firing.retain(|fired| !has(&self.firing, fired));
-        Self { firing: self.firing, resolved: self.resolved, still_firing }
+        Self {
+            firing: self.firing,
+            resolved: self.resolved,
+            still_firing,
+        }
     }
 }
 

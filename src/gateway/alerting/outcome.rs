@@ -25,7 +25,11 @@ pub(crate) struct Accepted {
 pub enum DeliveryError {
     /// The response's status is not 2xx.
     #[error("{origin} returned HTTP {status}{}", if (300..400).contains(.status) { " (redirects are not followed)" } else { "" })]
-    Status { origin: String, status: u16, retry_after: Option<Duration> },
+    Status {
+        origin: String,
+        status: u16,
+        retry_after: Option<Duration>,
+    },
     #[error("timed out after {}s", .0.as_secs())]
     Timeout(Duration),
     #[error(transparent)]
@@ -42,7 +46,10 @@ pub enum DeliveryError {
     Receiver(#[from] ReceiverError),
     /// A temporary failure. The retry goes to the recipients in `remaining`.
     #[error("{reason}")]
-    Email { reason: String, remaining: Vec<String> },
+    Email {
+        reason: String,
+        remaining: Vec<String>,
+    },
     /// A permanent failure, which is not retried.
     #[error("{0}")]
     Rejected(String),
@@ -59,7 +66,9 @@ impl DeliveryError {
             Self::Dns { .. } => "dns",
             Self::Forbidden { .. } => "forbidden",
             Self::Overloaded => "overloaded",
-            Self::Receiver(_) | Self::Email { .. } | Self::Rejected(_) | Self::Internal(_) => "internal",
+            Self::Receiver(_) | Self::Email { .. } | Self::Rejected(_) | Self::Internal(_) => {
+                "internal"
+            }
         }
     }
 }
@@ -72,5 +81,7 @@ pub(crate) async fn with_timeout(
     limit: Duration,
     attempt: impl Future<Output = Result<Accepted, DeliveryError>>,
 ) -> Result<Accepted, DeliveryError> {
-    timeout(limit, attempt).await.map_err(|_| DeliveryError::Timeout(limit))?
+    timeout(limit, attempt)
+        .await
+        .map_err(|_| DeliveryError::Timeout(limit))?
 }

@@ -15,7 +15,10 @@ pub(crate) const CLOUD_EVENT_CONTENT_TYPE: &str = "application/cloudevents+json;
 pub(crate) fn build_cloud_event(notification: &Notification, source: &str) -> Value {
     let kind = match notification {
         Notification { is_test: true, .. } => "warren.test",
-        _ if notification.groups.iter().all(|group| group.changes.firing.is_empty())
+        _ if notification
+            .groups
+            .iter()
+            .all(|group| group.changes.firing.is_empty())
             && notification.omitted_groups == 0 =>
         {
             "warren.alert.resolved"
@@ -44,13 +47,20 @@ pub(crate) fn build_cloud_event(notification: &Notification, source: &str) -> Va
 
 pub(crate) fn build_slack_message(notification: &Notification, source: &str) -> Value {
     // Slack treats these three characters as markup.
-    let escape = |text: String| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let escape = |text: String| {
+        text.replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;")
+    };
     json!({ "text": format!("*{}*\n{}", escape(render::subject(notification)), escape(render::body(notification, source))) })
 }
 
 fn group_to_json(group: &GroupChanges) -> Value {
     let list = |fired: &[FiredAlert]| {
-        fired.iter().map(|fired| alert_to_json(fired, &group.label)).collect::<Vec<_>>()
+        fired
+            .iter()
+            .map(|fired| alert_to_json(fired, &group.label))
+            .collect::<Vec<_>>()
     };
     let changes = &group.changes;
     json!({
@@ -83,6 +93,8 @@ fn alert_to_json(fired: &FiredAlert, group: &str) -> Value {
 }
 
 pub(crate) fn format_rfc3339(ms: u64) -> String {
-    let timestamp = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let timestamp = i64::try_from(ms)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok());
     timestamp.unwrap_or_default().to_string()
 }

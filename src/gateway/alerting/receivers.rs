@@ -34,7 +34,10 @@ pub enum TestNotificationError {
 
 impl Receivers {
     pub fn new(all: Vec<ReceiverConfig>, url: &str) -> Self {
-        Self { all: all.into(), url: url.into() }
+        Self {
+            all: all.into(),
+            url: url.into(),
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -46,22 +49,31 @@ impl Receivers {
     }
 
     pub(crate) fn subscribed_to(&self, group: &GroupChanges) -> impl Iterator<Item = &Name> {
-        self.all.iter().filter(|receiver| matches_group(receiver, group)).map(|receiver| &receiver.name)
+        self.all
+            .iter()
+            .filter(|receiver| matches_group(receiver, group))
+            .map(|receiver| &receiver.name)
     }
 
     /// Returns the status of every receiver. It is read from the store, so all gateways report the same.
     pub async fn list_status(&self, store: &Store) -> Result<Vec<v1::Receiver>> {
         let saved = store.notifier().load_state().await?;
         let mut list = Vec::new();
-        for ReceiverConfig { name, transport, .. } in self.all.iter() {
+        for ReceiverConfig {
+            name, transport, ..
+        } in self.all.iter()
+        {
             let key = Destination::Receiver(name.clone());
-            let delivered =
-                store.deliveries().list(&key, Some(DeliveryState::Delivered), None, 1).await?.pop();
+            let delivered = store
+                .deliveries()
+                .list(&key, Some(DeliveryState::Delivered), None, 1)
+                .await?
+                .pop();
             // The latest notification may not have been tried yet.
             let latest = store.deliveries().list(&key, None, None, 2).await?;
             let attempted = latest.into_iter().find(|delivery| delivery.attempts > 0);
-            let pending =
-                Outbox::load(&saved, name).group_count() + count_groups_in_flight(store, name).await?;
+            let pending = Outbox::load(&saved, name).group_count()
+                + count_groups_in_flight(store, name).await?;
             let (kind, destination) = match transport {
                 ReceiverTransport::Webhook(config) => {
                     (v1::ReceiverType::Webhook, webhook::display_origin(config))
@@ -75,7 +87,8 @@ impl Receivers {
                 name: name.to_string(),
                 r#type: kind.into(),
                 destination,
-                last_send_time: delivered.and_then(|delivery| time::from_millis(delivery.last_attempt_ms?)),
+                last_send_time: delivered
+                    .and_then(|delivery| time::from_millis(delivery.last_attempt_ms?)),
                 last_error: attempted.unwrap_or_default().last_error,
                 pending_groups: u32::try_from(pending).unwrap_or(u32::MAX),
             });
@@ -89,15 +102,26 @@ impl Receivers {
     ///
     /// Fails if no receiver is called `name`, or if the delivery fails or times out.
     pub async fn send_test(&self, name: &str) -> Result<String, TestNotificationError> {
-        let receiver = self.all.iter().find(|receiver| receiver.name.as_str() == name);
+        let receiver = self
+            .all
+            .iter()
+            .find(|receiver| receiver.name.as_str() == name);
         let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
             name: name.to_owned(),
-            known: match self.names().map(Name::as_str).collect::<Vec<_>>().join(", ") {
+            known: match self
+                .names()
+                .map(Name::as_str)
+                .collect::<Vec<_>>()
+                .join(", ")
+            {
                 none if none.is_empty() => "none".to_owned(),
                 some => some,
             },
         })?;
-        let notification = Notification { is_test: true, ..Notification::new(now_ms()) };
+        let notification = Notification {
+            is_test: true,
+            ..Notification::new(now_ms())
+        };
         match with_timeout(TEST_TIMEOUT, self.send(&receiver.name, &notification, &[])).await {
             Ok(accepted) => Ok(accepted.warning),
             Err(error) => Err(TestNotificationError::DeliveryFailed {
@@ -115,11 +139,15 @@ impl Receivers {
         remaining: &[String],
     ) -> Result<Accepted, DeliveryError> {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
-            return Err(DeliveryError::Rejected("receiver is no longer configured".to_owned()));
+            return Err(DeliveryError::Rejected(
+                "receiver is no longer configured".to_owned(),
+            ));
         };
         let ca = receiver.ca.as_deref();
         match &receiver.transport {
-            ReceiverTransport::Webhook(config) => webhook::send(config, ca, notification, &self.url).await,
+            ReceiverTransport::Webhook(config) => {
+                webhook::send(config, ca, notification, &self.url).await
+            }
             ReceiverTransport::Email(config) => {
                 email::send(config, ca, notification, &self.url, remaining).await
             }
@@ -132,6 +160,12 @@ fn matches_group(receiver: &ReceiverConfig, group: &GroupChanges) -> bool {
         return true;
     }
     let customer = group.label.split_once('/').map(|(customer, _)| customer);
-    receiver.groups.iter().any(|name| *name == group.label || *name == group.id)
-        || receiver.customers.iter().any(|name| Some(name.as_str()) == customer)
+    receiver
+        .groups
+        .iter()
+        .any(|name| *name == group.label || *name == group.id)
+        || receiver
+            .customers
+            .iter()
+            .any(|name| Some(name.as_str()) == customer)
 }

@@ -26,13 +26,19 @@ pub(crate) fn subject(notification: &Notification) -> String {
             format!("{}: {}", group.label, summarize_top_alert(group))
         }
         _ => {
-            let firing = notification.groups.iter().filter(|group| !group.changes.firing.is_empty()).count();
+            let firing = notification
+                .groups
+                .iter()
+                .filter(|group| !group.changes.firing.is_empty())
+                .count();
             match firing {
                 0 => format!("alerts resolved in {groups} groups"),
                 _ if firing + notification.omitted_groups == groups => {
                     format!("alerts firing in {groups} groups")
                 }
-                _ => format!("alert status changed in {groups} groups (new alerts in {firing} of them)"),
+                _ => format!(
+                    "alert status changed in {groups} groups (new alerts in {firing} of them)"
+                ),
             }
         }
     }
@@ -47,7 +53,12 @@ pub(crate) fn body(notification: &Notification, console: &str) -> String {
     }
     let mut text = String::new();
     let mut groups: Vec<&GroupChanges> = notification.groups.iter().collect();
-    groups.sort_by_key(|group| (std::cmp::Reverse(max_severity(&group.changes.firing)), &group.label));
+    groups.sort_by_key(|group| {
+        (
+            std::cmp::Reverse(max_severity(&group.changes.firing)),
+            &group.label,
+        )
+    });
     let count = groups.len() + notification.omitted_groups;
     let is_detailed = count <= MAX_DETAILED_GROUPS;
     if count > 1 {
@@ -55,7 +66,11 @@ pub(crate) fn body(notification: &Notification, console: &str) -> String {
         first[..1].make_ascii_uppercase();
         let _ = writeln!(text, "{first}.\n");
     }
-    for group in groups.iter().take(if is_detailed { MAX_DETAILED_GROUPS } else { MAX_SUMMARY_LINES }) {
+    for group in groups.iter().take(if is_detailed {
+        MAX_DETAILED_GROUPS
+    } else {
+        MAX_SUMMARY_LINES
+    }) {
         if is_detailed {
             write_group_details(&mut text, group, console);
         } else {
@@ -66,7 +81,10 @@ pub(crate) fn body(notification: &Notification, console: &str) -> String {
         if count > MAX_SUMMARY_LINES {
             let _ = writeln!(text, "  and {} more", count - MAX_SUMMARY_LINES);
         }
-        let _ = writeln!(text, "\nNext step: Run `warren groups list`.\nConsole: {console}/console/");
+        let _ = writeln!(
+            text,
+            "\nNext step: Run `warren groups list`.\nConsole: {console}/console/"
+        );
     }
     text
 }
@@ -79,32 +97,42 @@ fn summarize_top_alert(group: &GroupChanges) -> String {
     let changes = &group.changes;
     let (fired, line): (_, fn(&FiredAlert) -> String) = match changes.firing.is_empty() {
         false => (&changes.firing, |fired| fired.alert.to_string()),
-        true => (&changes.resolved, |fired| fired.alert.describe_resolution(fired.resolution)),
+        true => (&changes.resolved, |fired| {
+            fired.alert.describe_resolution(fired.resolution)
+        }),
     };
-    let Some(first) = fired.iter().max_by_key(|fired| fired.alert.kind) else { return String::new() };
+    let Some(first) = fired.iter().max_by_key(|fired| fired.alert.kind) else {
+        return String::new();
+    };
     let more = fired.len() - 1;
-    let more = if more > 0 { format!(" (+{more} more)") } else { String::new() };
+    let more = if more > 0 {
+        format!(" (+{more} more)")
+    } else {
+        String::new()
+    };
     format!("{}{more}", line(first))
 }
 
 fn write_group_details(text: &mut String, group: &GroupChanges, console: &str) {
     let changes = &group.changes;
-    let mut write_section = |title: &str, fired: &[FiredAlert], line: &dyn Fn(&FiredAlert) -> String| {
-        if fired.is_empty() {
-            return;
-        }
-        let _ = writeln!(text, "{title}");
-        let mut fired: Vec<&FiredAlert> = fired.iter().collect();
-        fired.sort_by_key(|fired| std::cmp::Reverse(fired.alert.kind));
-        for fired in fired.iter().take(MAX_LISTED_ALERTS) {
-            let _ = writeln!(text, "  - {}", line(fired));
-        }
-        if fired.len() > MAX_LISTED_ALERTS {
-            let _ = writeln!(text, "  - and {} more", fired.len() - MAX_LISTED_ALERTS);
-        }
-        text.push('\n');
-    };
-    let since = |fired: &FiredAlert| format!("{} (since {})", fired.alert, format_time(fired.since_ms));
+    let mut write_section =
+        |title: &str, fired: &[FiredAlert], line: &dyn Fn(&FiredAlert) -> String| {
+            if fired.is_empty() {
+                return;
+            }
+            let _ = writeln!(text, "{title}");
+            let mut fired: Vec<&FiredAlert> = fired.iter().collect();
+            fired.sort_by_key(|fired| std::cmp::Reverse(fired.alert.kind));
+            for fired in fired.iter().take(MAX_LISTED_ALERTS) {
+                let _ = writeln!(text, "  - {}", line(fired));
+            }
+            if fired.len() > MAX_LISTED_ALERTS {
+                let _ = writeln!(text, "  - and {} more", fired.len() - MAX_LISTED_ALERTS);
+            }
+            text.push('\n');
+        };
+    let since =
+        |fired: &FiredAlert| format!("{} (since {})", fired.alert, format_time(fired.since_ms));
     write_section(&format!("Firing: {}", group.label), &changes.firing, &since);
     let period = |fired: &FiredAlert| {
         let end_ms = fired.resolved_ms.unwrap_or(fired.since_ms);
@@ -115,14 +143,30 @@ fn write_group_details(text: &mut String, group: &GroupChanges, console: &str) {
             format_time(end_ms)
         )
     };
-    write_section(&format!("Resolved: {}", group.label), &changes.resolved, &period);
-    write_section(&format!("Still firing: {}", group.label), &changes.still_firing, &since);
+    write_section(
+        &format!("Resolved: {}", group.label),
+        &changes.resolved,
+        &period,
+    );
+    write_section(
+        &format!("Still firing: {}", group.label),
+        &changes.still_firing,
+        &since,
+    );
     let firing = || changes.firing.iter().chain(&changes.still_firing);
     if let Some(most_severe) = firing().max_by_key(|fired| fired.alert.kind) {
         let _ = writeln!(text, "Impact: {}", describe_impact(most_severe));
-        let _ = writeln!(text, "Next step: {}", describe_next_step(most_severe, &group.label));
+        let _ = writeln!(
+            text,
+            "Next step: {}",
+            describe_next_step(most_severe, &group.label)
+        );
     }
-    let page = if group.id.is_empty() { String::new() } else { format!("#/groups/{}", group.id) };
+    let page = if group.id.is_empty() {
+        String::new()
+    } else {
+        format!("#/groups/{}", group.id)
+    };
     let _ = writeln!(text, "Console: {console}/console/{page}\n");
 }
 
@@ -133,7 +177,9 @@ fn describe_impact(fired: &FiredAlert) -> String {
         AlertKind::ResourceDown => format!("Callers cannot connect to {name}."),
         AlertKind::NoQuorum => "Config changes are rejected. Sessions are not affected.".to_owned(),
         AlertKind::AgentNotResponding => {
-            format!("Sessions on {name} are interrupted. New sessions are routed to the other agents.")
+            format!(
+                "Sessions on {name} are interrupted. New sessions are routed to the other agents."
+            )
         }
         AlertKind::GatewayDegraded | AlertKind::GroupDegraded => {
             "Sessions are not affected, but changes may be rejected.".to_owned()

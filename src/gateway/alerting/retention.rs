@@ -18,13 +18,19 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped.
 pub(crate) async fn run(store: &Store) {
-    tokio::join!(prune_periodically(store), report_pending_periodically(store));
+    tokio::join!(
+        prune_periodically(store),
+        report_pending_periodically(store)
+    );
 }
 
 async fn prune_periodically(store: &Store) {
     loop {
         if let Err(error) = prune(store).await {
-            warn!(error = &error as &dyn Error, "failed to delete old lifecycle events");
+            warn!(
+                error = &error as &dyn Error,
+                "failed to delete old lifecycle events"
+            );
         }
         sleep(PRUNE_INTERVAL).await;
     }
@@ -33,13 +39,19 @@ async fn prune_periodically(store: &Store) {
 async fn prune(store: &Store) -> Result<()> {
     let before_ms = now_ms().saturating_sub(RETENTION_MS);
     loop {
-        let deleted = store.lifecycle_events().prune(before_ms, MAX_EVENTS_PER_CUSTOMER, now_ms()).await?;
+        let deleted = store
+            .lifecycle_events()
+            .prune(before_ms, MAX_EVENTS_PER_CUSTOMER, now_ms())
+            .await?;
         if deleted.events == 0 {
             return Ok(());
         }
         if deleted.pending_deliveries > 0 {
             metrics::count_abandoned_deliveries("evicted", deleted.pending_deliveries);
-            warn!(deliveries = deleted.pending_deliveries, "undelivered lifecycle events evicted");
+            warn!(
+                deliveries = deleted.pending_deliveries,
+                "undelivered lifecycle events evicted"
+            );
         }
         sleep(BATCH_PAUSE).await;
     }
@@ -48,8 +60,13 @@ async fn prune(store: &Store) -> Result<()> {
 async fn report_pending_periodically(store: &Store) {
     loop {
         match store.deliveries().count_pending().await {
-            Ok(counts) => metrics::set_pending_deliveries(counts.into_values().fold(0, u32::saturating_add)),
-            Err(error) => debug!(error = &error as &dyn Error, "failed to count pending webhook deliveries"),
+            Ok(counts) => {
+                metrics::set_pending_deliveries(counts.into_values().fold(0, u32::saturating_add))
+            }
+            Err(error) => debug!(
+                error = &error as &dyn Error,
+                "failed to count pending webhook deliveries"
+            ),
         }
         sleep(GAUGE_INTERVAL).await;
     }

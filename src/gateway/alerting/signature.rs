@@ -16,7 +16,10 @@ pub struct InvalidWebhookSecret;
 
 /// Returns a new secret with 256 random bits.
 pub(crate) fn generate_secret() -> String {
-    format!("{SECRET_PREFIX}{}", STANDARD.encode(rand::rng().random::<[u8; 32]>()))
+    format!(
+        "{SECRET_PREFIX}{}",
+        STANDARD.encode(rand::rng().random::<[u8; 32]>())
+    )
 }
 
 pub(crate) struct WebhookSigner(hmac::Key);
@@ -50,13 +53,22 @@ mod tests {
     fn signature_matches_standard_webhooks_test_vector() {
         // The test vector of the Standard Webhooks reference libraries.
         let signer = WebhookSigner::new("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
-        let signature = signer.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, b"{\"test\": 2432232314}");
+        let signature = signer.sign(
+            "msg_p5jXN8AQM9LWM0D4loKWxJek",
+            1_614_265_330,
+            b"{\"test\": 2432232314}",
+        );
         assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
     }
 
     #[test]
     fn malformed_secret_is_rejected() {
-        for text in ["", "whsec_", "whsec_c2hvcnQ=", "not base64, but long enough to be a secret"] {
+        for text in [
+            "",
+            "whsec_",
+            "whsec_c2hvcnQ=",
+            "not base64, but long enough to be a secret",
+        ] {
             assert!(WebhookSigner::new(text).is_err(), "{text}");
         }
     }

@@ -8,7 +8,9 @@ use hyper::{
     http::request,
 };
 use thiserror::Error;
-use warren_gateway_config::config::notify::{WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource};
+use warren_gateway_config::config::notify::{
+    WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource,
+};
 use warren_net::{
     http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust},
     text_file,
@@ -28,7 +30,10 @@ pub enum ReceiverError {
     #[error("failed to read {path}: {source}")]
     Read { path: String, source: io::Error },
     #[error("invalid webhook secret in {path}: {source}")]
-    Secret { path: String, source: InvalidWebhookSecret },
+    Secret {
+        path: String,
+        source: InvalidWebhookSecret,
+    },
     #[error("{path} does not contain a valid webhook URL")]
     Url { path: String },
     #[error("{}{}", .0, .0.ca_advice("ca"))]
@@ -43,25 +48,36 @@ pub(crate) async fn send(
 ) -> Result<Accepted, DeliveryError> {
     let url = load_url(&webhook.url)?;
     let (content_type, body) = match webhook.format {
-        WebhookFormat::CloudEvents => {
-            (payload::CLOUD_EVENT_CONTENT_TYPE, payload::build_cloud_event(notification, source))
-        }
-        WebhookFormat::Slack => ("application/json", payload::build_slack_message(notification, source)),
+        WebhookFormat::CloudEvents => (
+            payload::CLOUD_EVENT_CONTENT_TYPE,
+            payload::build_cloud_event(notification, source),
+        ),
+        WebhookFormat::Slack => (
+            "application/json",
+            payload::build_slack_message(notification, source),
+        ),
     };
     let body = body.to_string();
     let mut signers = Vec::new();
     if let Some(file) = &webhook.secret_file {
         // Read for every notification, so that a rotated secret takes effect without a restart.
-        let signer = WebhookSigner::new(&read_file(file)?)
-            .map_err(|source| ReceiverError::Secret { path: file.display().to_string(), source })?;
+        let signer =
+            WebhookSigner::new(&read_file(file)?).map_err(|source| ReceiverError::Secret {
+                path: file.display().to_string(),
+                source,
+            })?;
         signers.push(signer);
     }
-    let request =
-        signed_post(&url, &notification.id, now_s(), &body, &signers).header(CONTENT_TYPE, content_type);
-    let response =
-        http_client::send(request, body.into_bytes(), ServerTrust::CaFile(ca), ProxySelection::Environment)
-            .await
-            .map_err(ReceiverError::Http)?;
+    let request = signed_post(&url, &notification.id, now_s(), &body, &signers)
+        .header(CONTENT_TYPE, content_type);
+    let response = http_client::send(
+        request,
+        body.into_bytes(),
+        ServerTrust::CaFile(ca),
+        ProxySelection::Environment,
+    )
+    .await
+    .map_err(ReceiverError::Http)?;
     check_status(&url, &response)
 }
 
@@ -73,18 +89,36 @@ pub(crate) fn signed_post(
     body: &str,
     signers: &[WebhookSigner],
 ) -> request::Builder {
-    let request = Request::post(url.uri()).header("webhook-id", id).header("webhook-timestamp", now_s);
-    let signatures: Vec<_> = signers.iter().map(|signer| signer.sign(id, now_s, body.as_bytes())).collect();
-    if signatures.is_empty() { request } else { request.header("webhook-signature", signatures.join(" ")) }
+    let request = Request::post(url.uri())
+        .header("webhook-id", id)
+        .header("webhook-timestamp", now_s);
+    let signatures: Vec<_> = signers
+        .iter()
+        .map(|signer| signer.sign(id, now_s, body.as_bytes()))
+        .collect();
+    if signatures.is_empty() {
+        request
+    } else {
+        request.header("webhook-signature", signatures.join(" "))
+    }
 }
 
 /// Accepts only a 2xx status.
-pub(crate) fn check_status(url: &WebhookUrl, response: &HttpResponse) -> Result<Accepted, DeliveryError> {
+pub(crate) fn check_status(
+    url: &WebhookUrl,
+    response: &HttpResponse,
+) -> Result<Accepted, DeliveryError> {
     let status = response.status();
     if status.is_success() {
-        return Ok(Accepted { status: status.as_u16(), ..Accepted::default() });
+        return Ok(Accepted {
+            status: status.as_u16(),
+            ..Accepted::default()
+        });
     }
-    let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    let retry_after = response
+        .headers()
+        .get(RETRY_AFTER)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
     Err(DeliveryError::Status {
         origin: url.origin(),
         status: status.as_u16(),
@@ -100,12 +134,15 @@ pub(crate) fn display_origin(webhook: &WebhookConfig) -> String {
 fn load_url(source: &WebhookUrlSource) -> Result<WebhookUrl, ReceiverError> {
     match source {
         WebhookUrlSource::Inline(url) => Ok(url.clone()),
-        WebhookUrlSource::File(file) => {
-            read_file(file)?.parse().map_err(|_| ReceiverError::Url { path: file.display().to_string() })
-        }
+        WebhookUrlSource::File(file) => read_file(file)?.parse().map_err(|_| ReceiverError::Url {
+            path: file.display().to_string(),
+        }),
     }
 }
 
 pub(crate) fn read_file(file: &Path) -> Result<String, ReceiverError> {
-    text_file::read(file).map_err(|source| ReceiverError::Read { path: file.display().to_string(), source })
+    text_file::read(file).map_err(|source| ReceiverError::Read {
+        path: file.display().to_string(),
+        source,
+    })
 }

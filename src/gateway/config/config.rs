@@ -204,8 +204,12 @@ config_section! {
 
 impl WebhooksConfig {
     fn build_egress(&mut self, _: &SectionReader<'_>) {
-        self.egress.allowed_networks.clone_from(&self.allowed_networks);
-        self.egress.denied_networks.clone_from(&self.denied_networks);
+        self.egress
+            .allowed_networks
+            .clone_from(&self.allowed_networks);
+        self.egress
+            .denied_networks
+            .clone_from(&self.denied_networks);
     }
 }
 
@@ -297,10 +301,15 @@ config_section! {
 
 impl IngressConfig {
     fn validate(&self, section: &SectionReader<'_>) {
-        let Self { ports, dedicated_ports, .. } = self;
+        let Self {
+            ports,
+            dedicated_ports,
+            ..
+        } = self;
         if ports.contains(dedicated_ports.low) || dedicated_ports.contains(ports.low) {
-            let message =
-                format!("{dedicated_ports} overlaps `ingress.ports` ({ports}); change either range");
+            let message = format!(
+                "{dedicated_ports} overlaps `ingress.ports` ({ports}); change either range"
+            );
             section.report("dedicated_ports", message);
         }
     }
@@ -440,7 +449,9 @@ impl GatewayOverrides {
 
 impl fmt::Debug for GatewayOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GatewayOverrides").field("keys", &self.keys).finish_non_exhaustive()
+        f.debug_struct("GatewayOverrides")
+            .field("keys", &self.keys)
+            .finish_non_exhaustive()
     }
 }
 
@@ -448,7 +459,10 @@ impl fmt::Debug for GatewayOverrides {
 #[derive(Debug, Error)]
 pub enum ConfigLoadError {
     #[error("failed to read config file `{}`", path.display())]
-    Read { path: PathBuf, source: std::io::Error },
+    Read {
+        path: PathBuf,
+        source: std::io::Error,
+    },
     #[error(transparent)]
     Invalid(#[from] ConfigError),
 }
@@ -457,7 +471,10 @@ impl GatewayConfig {
     /// Returns the location and maximum age of the local copy of a shared store.
     pub fn store_cache(&self) -> warren_store::StoreCacheConfig {
         let path = self.data_dir.join("store-cache.jsonl");
-        warren_store::StoreCacheConfig { path, max_age: self.store_cache_max_age }
+        warren_store::StoreCacheConfig {
+            path,
+            max_age: self.store_cache_max_age,
+        }
     }
 
     /// Loads the config file, if any, and applies `overrides` on top of it.
@@ -466,14 +483,21 @@ impl GatewayConfig {
     ///
     /// Fails if the file cannot be read or any setting is invalid. All invalid settings are reported
     /// together.
-    pub fn load(file: Option<&Path>, overrides: &GatewayOverrides) -> Result<Self, ConfigLoadError> {
+    pub fn load(
+        file: Option<&Path>,
+        overrides: &GatewayOverrides,
+    ) -> Result<Self, ConfigLoadError> {
         let text = match file {
-            Some(path) => text_file::read(path)
-                .map_err(|source| ConfigLoadError::Read { path: path.to_owned(), source })?,
+            Some(path) => text_file::read(path).map_err(|source| ConfigLoadError::Read {
+                path: path.to_owned(),
+                source,
+            })?,
             None => String::new(),
         };
-        let origin =
-            file.map_or_else(|| "gateway configuration".to_owned(), |path| path.display().to_string());
+        let origin = file.map_or_else(
+            || "gateway configuration".to_owned(),
+            |path| path.display().to_string(),
+        );
         Ok(Self::parse(&origin, &text, overrides)?)
     }
 
@@ -482,7 +506,11 @@ impl GatewayConfig {
     /// # Errors
     ///
     /// Returns every invalid setting in `text` and `overrides`.
-    pub fn parse(origin: &str, text: &str, overrides: &GatewayOverrides) -> Result<Self, ConfigError> {
+    pub fn parse(
+        origin: &str,
+        text: &str,
+        overrides: &GatewayOverrides,
+    ) -> Result<Self, ConfigError> {
         overrides.keys.read_file(origin, text, |root| {
             let mut config = Self::read_or_default(root);
             config.apply_environment(root, overrides);
@@ -517,8 +545,16 @@ impl GatewayConfig {
     /// Rejects a `domain` in which a resource's hostname could equal one of the gateway's own.
     fn check_domain_conflicts(&self, root: &SectionReader<'_>) {
         let Some(domain) = &self.domain else { return };
-        let urls = self.public_url.iter().chain(&self.internal_url).map(PublicUrl::host);
-        let aliases = self.aliases.iter().map(Alias::as_str).filter(|alias| !alias.starts_with("*."));
+        let urls = self
+            .public_url
+            .iter()
+            .chain(&self.internal_url)
+            .map(PublicUrl::host);
+        let aliases = self
+            .aliases
+            .iter()
+            .map(Alias::as_str)
+            .filter(|alias| !alias.starts_with("*."));
         for host in urls.chain(aliases).filter(|host| domain.is_reserved(host)) {
             root.report(
                 "domain",
@@ -529,9 +565,17 @@ impl GatewayConfig {
 
     /// Applies the overrides that do not simply replace a key.
     fn apply_environment(&mut self, root: &SectionReader<'_>, overrides: &GatewayOverrides) {
-        match (&mut self.store, overrides.store_password.clone(), self.store_password_file.clone()) {
-            (StoreLocation::Postgres(url), Some(password), _) => *url = url.clone().with_password(password),
-            (StoreLocation::Postgres(url), None, Some(file)) => *url = url.clone().with_password_file(file),
+        match (
+            &mut self.store,
+            overrides.store_password.clone(),
+            self.store_password_file.clone(),
+        ) {
+            (StoreLocation::Postgres(url), Some(password), _) => {
+                *url = url.clone().with_password(password)
+            }
+            (StoreLocation::Postgres(url), None, Some(file)) => {
+                *url = url.clone().with_password_file(file)
+            }
             (StoreLocation::Sqlite(_), None, Some(_)) => {
                 root.report("store_password_file", "applies only to a PostgreSQL store");
             }
@@ -543,10 +587,13 @@ impl GatewayConfig {
             }
             self.operator_key = OperatorKeySource::Inline(text.clone());
         }
-        self.otlp.resolve(root, &overrides.otlp_headers, check_ca_file);
+        self.otlp
+            .resolve(root, &overrides.otlp_headers, check_ca_file);
         let kubernetes = &mut self.kubernetes;
         if kubernetes.api_server.is_none() {
-            kubernetes.api_server.clone_from(&overrides.kubernetes_api_server);
+            kubernetes
+                .api_server
+                .clone_from(&overrides.kubernetes_api_server);
         }
         if kubernetes.ca_config_map.is_some() && kubernetes.api_server.is_none() {
             root.report(

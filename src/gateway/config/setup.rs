@@ -34,7 +34,8 @@ use admin_user::{TOKEN_FILE, create_initial_admin, set_admin_token};
 use ca::CA_SETTING;
 pub use ca::{Ca, CaSnapshot};
 pub use ca_rotation::{
-    PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation, rotate_ca,
+    PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation,
+    rotate_ca,
 };
 pub use caller_facing_certificate::{CallerCertificate, CallerCertificateError};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
@@ -47,7 +48,11 @@ const TOKEN_KEY_SETTING: &str = "token_key";
 #[derive(Debug, Error)]
 pub enum SetupError {
     #[error("failed to {action} `{}`", path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("operator key file `{}` not found; restore the file, because the secrets in the store are encrypted with that key", path.display())]
     OperatorKeyMissing { path: PathBuf },
     #[error("failed to load the operator key")]
@@ -60,7 +65,9 @@ pub enum SetupError {
     CorruptSetting { key: &'static str },
     #[error("no gateway data found at `{}`; start the gateway once to initialize it", path.display())]
     NotInitialized { path: PathBuf },
-    #[error("an operator key rotation is in progress; finish it first with --drop-other-operator-keys")]
+    #[error(
+        "an operator key rotation is in progress; finish it first with --drop-other-operator-keys"
+    )]
     OperatorKeyRotationInProgress,
     #[error("a CA rotation is already in progress; check it with `--rotate-ca status`")]
     RotationInProgress,
@@ -68,7 +75,9 @@ pub enum SetupError {
     NoRotation,
     #[error("{}", incomplete_rotation_message(*stage, *behind))]
     RotationIncomplete { stage: RotationStage, behind: usize },
-    #[error("another process changed the keys at the same time; check the current state and try again")]
+    #[error(
+        "another process changed the keys at the same time; check the current state and try again"
+    )]
     ConcurrentUpdate,
     #[error("failed to write the admin token")]
     AdminToken(#[source] owner_only_file::KeyFileError),
@@ -129,18 +138,32 @@ impl GatewayState {
         let store = Store::open_with_cache(&config.store, &config.store_cache()).await?;
         let path = config.data_dir.join(REVOCATION_JOURNAL_FILE);
         let opened = store.revocations().journal().open_file(&path).await;
-        opened.map_err(|source| SetupError::Io { action: "read", path, source })?;
+        opened.map_err(|source| SetupError::Io {
+            action: "read",
+            path,
+            source,
+        })?;
         with_cached_reads(Box::pin(Self::load(store, config, now))).await
     }
 
-    async fn load(store: Store, config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
-        let operator_key =
-            load_operator_key(&config.operator_key, store.settings().get(CA_SETTING).await?.is_some())?;
+    async fn load(
+        store: Store,
+        config: &GatewayConfig,
+        now: SystemTime,
+    ) -> Result<Self, SetupError> {
+        let operator_key = load_operator_key(
+            &config.operator_key,
+            store.settings().get(CA_SETTING).await?.is_some(),
+        )?;
         let ca_path = config.data_dir.join("ca.pem");
-        let token_path = config.admin_token_file.clone().unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
+        let token_path = config
+            .admin_token_file
+            .clone()
+            .unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
         let tokens = load_or_create_token_key(&store, &operator_key).await?;
         let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
-        let gateway_id = load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
+        let gateway_id =
+            load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
         if config.admin_token_file.is_some() {
             set_admin_token(&store, &token_path).await?;
         } else {
@@ -167,7 +190,8 @@ impl GatewayState {
     ) -> Result<ServerCertificate, SetupError> {
         let names = server_names(public_url, aliases, listen);
         let authority = self.ca.current();
-        let (issued, key) = authority.issue_gateway(self.gateway_id, &names, now, GATEWAY_LIFETIME)?;
+        let (issued, key) =
+            authority.issue_gateway(self.gateway_id, &names, now, GATEWAY_LIFETIME)?;
         Ok(ServerCertificate {
             key: SwappableKey::new(&issued.pem, key.to_rustls())?,
             ca: self.ca.clone(),
@@ -201,18 +225,25 @@ impl ServerCertificate {
         if is_fresh && issuer == authority.gateway_root().subject_name()? {
             return Ok(false);
         }
-        let (issued, key) = authority.issue_gateway(self.gateway, &self.names, now, GATEWAY_LIFETIME)?;
+        let (issued, key) =
+            authority.issue_gateway(self.gateway, &self.names, now, GATEWAY_LIFETIME)?;
         self.key.swap(&issued.pem, key.to_rustls())?;
         Ok(true)
     }
 }
 
-async fn load_or_create_token_key(store: &Store, operator_key: &OperatorKey) -> Result<TokenKey, SetupError> {
+async fn load_or_create_token_key(
+    store: &Store,
+    operator_key: &OperatorKey,
+) -> Result<TokenKey, SetupError> {
     let stored = match store.settings().get(TOKEN_KEY_SETTING).await? {
         Some(stored) => stored,
         None => {
             let generated = TokenKey::generate()?.export(operator_key)?;
-            store.settings().get_or_insert(TOKEN_KEY_SETTING, &generated).await?
+            store
+                .settings()
+                .get_or_insert(TOKEN_KEY_SETTING, &generated)
+                .await?
         }
     };
     Ok(TokenKey::import(&stored, operator_key)?)
@@ -221,8 +252,16 @@ async fn load_or_create_token_key(store: &Store, operator_key: &OperatorKey) -> 
 /// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID, so the
 /// gateway keeps it if the file is lost.
 async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
-    let corrupt = |_| SetupError::CorruptSetting { key: GATEWAY_ID_KEY };
-    let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
+    let corrupt = |_| SetupError::CorruptSetting {
+        key: GATEWAY_ID_KEY,
+    };
+    let failed = |action| {
+        move |source| SetupError::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
+    };
     match fs::read_to_string(path) {
         Ok(stored) => return stored.trim().parse().map_err(corrupt),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -230,15 +269,26 @@ async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<Gateway
     }
     let mut id = GatewayId::from_random(rand::rng().random());
     if !store.is_shared() {
-        let stored = store.settings().get_or_insert(GATEWAY_ID_KEY, &id.to_string()).await?;
+        let stored = store
+            .settings()
+            .get_or_insert(GATEWAY_ID_KEY, &id.to_string())
+            .await?;
         id = stored.parse().map_err(corrupt)?;
     }
     // If two processes start at once, the first one's ID wins.
-    owner_only_file::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::SaveGatewayId)?;
-    fs::read_to_string(path).map_err(failed("read"))?.trim().parse().map_err(corrupt)
+    owner_only_file::create_private(path, format!("{id}\n").as_bytes())
+        .map_err(SetupError::SaveGatewayId)?;
+    fs::read_to_string(path)
+        .map_err(failed("read"))?
+        .trim()
+        .parse()
+        .map_err(corrupt)
 }
 
-fn load_operator_key(source: &OperatorKeySource, must_exist: bool) -> Result<OperatorKey, SetupError> {
+fn load_operator_key(
+    source: &OperatorKeySource,
+    must_exist: bool,
+) -> Result<OperatorKey, SetupError> {
     match source {
         OperatorKeySource::Inline(text) => OperatorKey::from_text(text),
         OperatorKeySource::File(path) if must_exist && !path.exists() => {
@@ -250,7 +300,13 @@ fn load_operator_key(source: &OperatorKeySource, must_exist: bool) -> Result<Ope
 }
 
 fn create_data_dir(path: &Path) -> Result<(), SetupError> {
-    let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
+    let failed = |action| {
+        move |source| SetupError::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
+    };
     permissions::create_private_dir(path).map_err(failed("create directory"))?;
     let metadata = fs::metadata(path).map_err(failed("read the permissions of"))?;
     if let Some(mode) =
@@ -264,7 +320,13 @@ fn create_data_dir(path: &Path) -> Result<(), SetupError> {
 
 /// Atomically writes a world-readable file, unless it already contains `text`.
 fn write_public_file(path: &Path, text: &str) -> Result<(), SetupError> {
-    let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
+    let failed = |action| {
+        move |source| SetupError::Io {
+            action,
+            path: path.to_owned(),
+            source,
+        }
+    };
     if fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());
     }

@@ -27,7 +27,9 @@ use warren_core::{
         epoch_grant::{EpochGrant, GrantReason, SignedGrant},
         membership::{VoterSet, VoterStatement},
         signed::{Signed, SigningKey, VerifyingKey},
-        signed_config::{ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig},
+        signed_config::{
+            ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig,
+        },
         state::{Declarations, FeatureLevel, Revision},
     },
     id::{AgentId, GroupId, Name},
@@ -141,9 +143,16 @@ pub enum Task {
     /// See [`GroupController::on_site_saved`] and [`GroupController::finish_store_task`].
     SaveSite(SiteWrite),
     /// Read a config from an agent. See [`GroupController::finish_fetch`].
-    Fetch { agent: AgentId, version: ConfigVersion },
+    Fetch {
+        agent: AgentId,
+        version: ConfigVersion,
+    },
     /// Send a config to a member. See [`GroupController::finish_install`].
-    Install { agent: AgentId, update: ConfigUpdate, is_catch_up: bool },
+    Install {
+        agent: AgentId,
+        update: ConfigUpdate,
+        is_catch_up: bool,
+    },
     /// Make the [`GroupController::automatic_edit`]. See [`GroupController::finish_automatic_edit`].
     Edit,
     /// Find out which agents may replace the revoked members. See [`GroupController::finish_listing_replacements`].
@@ -242,7 +251,8 @@ impl GroupController {
     /// Takes in the agents' latest reports. Call this after every other input too, and before every output.
     pub fn observe(&mut self, surroundings: Surroundings, now: Now) {
         self.surroundings = surroundings;
-        self.peers.take_if(|(.., at_ms)| now.ms > *at_ms + PEER_REPORT_LIFETIME_MS);
+        self.peers
+            .take_if(|(.., at_ms)| now.ms > *at_ms + PEER_REPORT_LIFETIME_MS);
         self.update_proven_voters();
         self.update_membership();
         self.discount_outdated_quorums();
@@ -250,9 +260,16 @@ impl GroupController {
         self.site.level = self.site.level.max(self.feature_level());
         self.update_links(now);
         let since = |was: Option<u64>, is: bool| is.then(|| was.unwrap_or(now.ms));
-        self.taken_addresses.retain(|_| self.unsaved_since_ms.is_some());
-        self.pending_since_ms = since(self.pending_since_ms, self.installed < self.config.revision());
-        self.unsaved_since_ms = since(self.unsaved_since_ms, self.stored.is_some() && !self.is_saved());
+        self.taken_addresses
+            .retain(|_| self.unsaved_since_ms.is_some());
+        self.pending_since_ms = since(
+            self.pending_since_ms,
+            self.installed < self.config.revision(),
+        );
+        self.unsaved_since_ms = since(
+            self.unsaved_since_ms,
+            self.stored.is_some() && !self.is_saved(),
+        );
     }
 
     /// Records the agents that the other gateways can reach, and whether all of them have said so.
@@ -276,8 +293,10 @@ impl GroupController {
             CommitResult::Committed => {
                 self.adopt_if_later(&write.next);
                 self.taken_addresses.clear();
-                if let Some(stored) =
-                    self.stored.as_mut().filter(|stored| write.next.includes(&stored.config))
+                if let Some(stored) = self
+                    .stored
+                    .as_mut()
+                    .filter(|stored| write.next.includes(&stored.config))
                 {
                     stored.config = write.next.clone();
                 }
@@ -304,8 +323,11 @@ impl GroupController {
         self.is_stored_stale |= !has_succeeded;
         if has_succeeded && self.taken_addresses.is_empty() {
             // A read that succeeds does not show that writes will.
-            let failures =
-                if self.is_saved() && !self.is_site_unsaved() { 0 } else { self.store_tasks.failures };
+            let failures = if self.is_saved() && !self.is_site_unsaved() {
+                0
+            } else {
+                self.store_tasks.failures
+            };
             self.store_tasks.succeed(now.ms);
             self.store_tasks.failures = failures;
         } else {
@@ -314,10 +336,15 @@ impl GroupController {
     }
 
     pub fn finish_fetch(&mut self, agent: AgentId, config: Option<SignedConfig>, now: Now) {
-        let is_genuine =
-            |config: &SignedConfig| config.head().is_some_and(|head| head.is_valid(self.group, &*self.key));
-        let config =
-            config.filter(is_genuine).filter(|config| !self.includes(config.version())).map(Arc::new);
+        let is_genuine = |config: &SignedConfig| {
+            config
+                .head()
+                .is_some_and(|head| head.is_valid(self.group, &*self.key))
+        };
+        let config = config
+            .filter(is_genuine)
+            .filter(|config| !self.includes(config.version()))
+            .map(Arc::new);
         if let Some(link) = self.links.get_mut(&agent) {
             if config.is_some() {
                 link.fetch.succeed(now.ms + FETCH_DELAY_MS)
@@ -353,7 +380,8 @@ impl GroupController {
             InstallResult::Applied(applied) => {
                 self.rejection.clear();
                 if applied.previous_revision < installed_before.min(applied.config.revision) {
-                    self.notices.push(Notice::GroupRestored(applied.config.revision));
+                    self.notices
+                        .push(Notice::GroupRestored(applied.config.revision));
                 }
             }
             InstallResult::Rejected(reason) => self.rejection.clone_from(reason),
@@ -393,7 +421,8 @@ impl GroupController {
     }
 
     fn update_proven_voters(&mut self) {
-        self.proven_voters.retain(|agent| self.surroundings.local.contains_key(agent));
+        self.proven_voters
+            .retain(|agent| self.surroundings.local.contains_key(agent));
         for (agent, report) in reports(&self.surroundings.local) {
             let is_proof = |statement: &Signed<VoterStatement>| {
                 statement.set.voters.contains(&agent) && statement.is_valid(self.group, &*self.key)
@@ -415,46 +444,68 @@ impl GroupController {
             }) {
                 // A peer gateway may have signed it a moment ago.
                 if self.surroundings.is_standalone || !self.surroundings.has_member_at_peer {
-                    self.notices.push(Notice::VotersRestored(statement.set.epoch));
+                    self.notices
+                        .push(Notice::VotersRestored(statement.set.epoch));
                 }
                 self.site.membership.set.clone_from(&statement.set);
             }
             // The latest epoch that its seed has started is the group's, even if the store has forgotten the grant.
-            let started = self.site.grant.iter().chain(&report.raft.grant).find(|grant| {
-                (grant.seed, grant.epoch) == (agent, report.epoch)
-                    && grant.epoch > self.site.membership.set.epoch
-                    && (report.has_quorum || report.applied >= report.raft.last_log_index)
-                    && grant.is_valid(self.group, &*self.key)
-            });
+            let started = self
+                .site
+                .grant
+                .iter()
+                .chain(&report.raft.grant)
+                .find(|grant| {
+                    (grant.seed, grant.epoch) == (agent, report.epoch)
+                        && grant.epoch > self.site.membership.set.epoch
+                        && (report.has_quorum || report.applied >= report.raft.last_log_index)
+                        && grant.is_valid(self.group, &*self.key)
+                });
             let reported = started.map(|grant| (**grant, Membership::reported(report)));
-            if let Some((grant, reported)) = reported.filter(|(_, reported)| !reported.set.voters.is_empty())
+            if let Some((grant, reported)) =
+                reported.filter(|(_, reported)| !reported.set.voters.is_empty())
             {
                 self.notices.push(Notice::EpochStarted(grant));
                 self.site.membership = reported;
             }
         }
         let no_contacts = Contacts::new();
-        let remote = self.peers.as_ref().map_or(&no_contacts, |(contacts, ..)| contacts);
-        if let Some(agreed) = self.site.membership.agreed(&self.voters(), &self.surroundings.local, remote) {
+        let remote = self
+            .peers
+            .as_ref()
+            .map_or(&no_contacts, |(contacts, ..)| contacts);
+        if let Some(agreed) =
+            self.site
+                .membership
+                .agreed(&self.voters(), &self.surroundings.local, remote)
+        {
             self.site.membership = agreed;
             self.unconfirmed = None;
         }
         let agreed = &self.site.membership;
-        let unconfirmed =
-            agreed.unconfirmed(&self.voters(), &self.surroundings.local).or(self.unconfirmed.take());
-        self.unconfirmed = unconfirmed
-            .filter(|later| later.set.position() >= agreed.set.position() && !later.has_same_members(agreed));
+        let unconfirmed = agreed
+            .unconfirmed(&self.voters(), &self.surroundings.local)
+            .or(self.unconfirmed.take());
+        self.unconfirmed = unconfirmed.filter(|later| {
+            later.set.position() >= agreed.set.position() && !later.has_same_members(agreed)
+        });
         let is_signed = |signed: &Signed<VoterStatement>| {
             (signed.set.epoch, &signed.set.voters) == (agreed.set.epoch, &agreed.set.voters)
         };
         if agreed.set.epoch > 0 && !self.signed_voters.as_ref().is_some_and(is_signed) {
-            let statement = VoterStatement { group: self.group, set: agreed.set.clone() };
+            let statement = VoterStatement {
+                group: self.group,
+                set: agreed.set.clone(),
+            };
             self.signed_voters = Some(Signed::new(statement, &*self.key));
         }
     }
 
     fn discount_outdated_quorums(&mut self) {
-        let known = VoterSet { voters: self.voters(), ..self.site.membership.set };
+        let known = VoterSet {
+            voters: self.voters(),
+            ..self.site.membership.set
+        };
         let remote = self.peers.iter_mut().flat_map(|(contacts, ..)| contacts);
         for (agent, contact) in self.surroundings.local.iter_mut().chain(remote) {
             if let Some(report) = &mut contact.report {
@@ -470,25 +521,44 @@ impl GroupController {
         let voters = self.voters();
         let has_config =
             |(_, report): &(AgentId, &AgentReport)| self.config.follows(report.replicated_config);
-        let by_voters = reports(&self.surroundings.local).filter(|(agent, _)| voters.contains(agent));
-        let mut versions: Vec<_> =
-            by_voters.filter(has_config).map(|(_, report)| report.replicated_config).collect();
+        let by_voters =
+            reports(&self.surroundings.local).filter(|(agent, _)| voters.contains(agent));
+        let mut versions: Vec<_> = by_voters
+            .filter(has_config)
+            .map(|(_, report)| report.replicated_config)
+            .collect();
         versions.sort_unstable();
-        let by_majority = versions.len().checked_sub(majority(&voters)).map(|index| versions[index]);
-        let can_majority_report =
-            self.working_members().filter(|(agent, _)| voters.contains(agent)).count() >= majority(&voters);
-        let by_one =
-            self.working_members().filter(has_config).map(|(_, report)| report.replicated_config).max();
+        let by_majority = versions
+            .len()
+            .checked_sub(majority(&voters))
+            .map(|index| versions[index]);
+        let can_majority_report = self
+            .working_members()
+            .filter(|(agent, _)| voters.contains(agent))
+            .count()
+            >= majority(&voters);
+        let by_one = self
+            .working_members()
+            .filter(has_config)
+            .map(|(_, report)| report.replicated_config)
+            .max();
         let by_store = Some(self.site.installed).filter(|version| self.config.follows(*version));
-        let latest =
-            by_majority.max(by_one.filter(|_| !can_majority_report)).max(by_store).unwrap_or_default();
+        let latest = by_majority
+            .max(by_one.filter(|_| !can_majority_report))
+            .max(by_store)
+            .unwrap_or_default();
         self.installed = self.installed.max(latest.revision);
         self.site.installed = self.site.installed.max(latest);
     }
 
     fn update_links(&mut self, now: Now) {
         let mut links = std::mem::take(&mut self.links);
-        let arrival_of = |agent: &AgentId| self.surroundings.local.get(agent).map(|contact| contact.arrival);
+        let arrival_of = |agent: &AgentId| {
+            self.surroundings
+                .local
+                .get(agent)
+                .map(|contact| contact.arrival)
+        };
         links.retain(|agent, link| arrival_of(agent) == Some(link.arrival));
         for (agent, report) in reports(&self.surroundings.local) {
             let link = links.entry(agent).or_default();
@@ -506,13 +576,18 @@ impl GroupController {
     /// Returns the tasks to start now.
     pub fn poll(&mut self, now: Now) -> Vec<Task> {
         let evidence = self.evidence();
-        let recovery =
-            self.recovery.check(&evidence, now.ms).filter(|_| self.offered_grant(&evidence, now).is_none());
+        let recovery = self
+            .recovery
+            .check(&evidence, now.ms)
+            .filter(|_| self.offered_grant(&evidence, now).is_none());
         let mut tasks = self.next_fetches(now);
         tasks.extend(self.next_store_task(recovery, now));
         tasks.extend(self.next_install(now));
         tasks.extend(self.next_catch_ups(now));
-        if self.edits.is_ready(now.ms) && self.automatic_edit().is_some() && self.edits.try_start(now.ms) {
+        if self.edits.is_ready(now.ms)
+            && self.automatic_edit().is_some()
+            && self.edits.try_start(now.ms)
+        {
             tasks.push(Task::Edit);
         }
         let has_log = reports(&self.surroundings.local).any(|(_, report)| report.epoch > 0);
@@ -529,40 +604,62 @@ impl GroupController {
     /// Returns after how many milliseconds to poll again if no input arrives. A settled group needs no timer.
     pub fn next_poll_ms(&self, now: Now) -> Option<u64> {
         let lacks_config = |(_, report): (AgentId, &AgentReport)| {
-            report.config != self.config.version() || report.replicated_config != self.config.version()
+            report.config != self.config.version()
+                || report.replicated_config != self.config.version()
         };
         let is_unsettled = self.is_stored_stale
             || self.stored.is_some() && (!self.is_saved() || self.is_site_unsaved())
             || reports(&self.surroundings.local).any(lacks_config)
-            || self.pending_since_ms.is_some_and(|since_ms| now.ms <= since_ms + CONDITION_DELAY_MS)
+            || self
+                .pending_since_ms
+                .is_some_and(|since_ms| now.ms <= since_ms + CONDITION_DELAY_MS)
             || self.needs_peer_contacts()
             || self.peers.is_some()
             || self.automatic_edit().is_some();
-        if is_unsettled { Some(TICK_MS) } else { self.conflicts(now).map(|_| CONFLICT_LIFETIME_MS / 100) }
+        if is_unsettled {
+            Some(TICK_MS)
+        } else {
+            self.conflicts(now).map(|_| CONFLICT_LIFETIME_MS / 100)
+        }
     }
 
     pub fn decision(&self, now: Now) -> RoutingInputs {
         let routed = self.routed_membership();
         let routable = self.links.iter().filter(|(_, link)| link.is_routable);
-        let stored = self.stored.iter().map(|stored| &stored.config).filter(|_| !self.is_saved());
-        let suspended = stored.chain(&self.diverged).flat_map(|other| self.config.access_outdated_by(other));
+        let stored = self
+            .stored
+            .iter()
+            .map(|stored| &stored.config)
+            .filter(|_| !self.is_saved());
+        let suspended = stored
+            .chain(&self.diverged)
+            .flat_map(|other| self.config.access_outdated_by(other));
         RoutingInputs {
             suspended: suspended.cloned().collect(),
             config: self.config.clone(),
             installed_revision: self.installed,
             members: routed.members.clone(),
             epoch: routed.set.epoch,
-            voters: VoterSet { voters: self.voters(), ..self.site.membership.set },
-            routable: routable.map(|(agent, link)| (*agent, link.arrival)).collect(),
+            voters: VoterSet {
+                voters: self.voters(),
+                ..self.site.membership.set
+            },
+            routable: routable
+                .map(|(agent, link)| (*agent, link.arrival))
+                .collect(),
             signed_voters: self.signed_voters.clone(),
-            grant: self.site.pending_grant().and_then(|_| self.offered_grant(&self.evidence(), now)),
+            grant: self
+                .site
+                .pending_grant()
+                .and_then(|_| self.offered_grant(&self.evidence(), now)),
         }
     }
 
     /// Returns each condition that the controller is responsible for, with its detail if it is raised.
     pub fn conditions(&self, now: Now) -> [(ConditionKind, Option<String>); 4] {
-        let is_lasting =
-            |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| now.ms >= since_ms + CONDITION_DELAY_MS);
+        let is_lasting = |since_ms: Option<u64>| {
+            since_ms.is_some_and(|since_ms| now.ms >= since_ms + CONDITION_DELAY_MS)
+        };
         let is_out_of_reach =
             self.working_members().next().is_none() && !self.surroundings.has_member_at_peer;
         let is_pending =
@@ -570,10 +667,15 @@ impl GroupController {
         let rolled_back = if is_lasting(self.unsaved_since_ms) {
             Some("the store lacks changes that the group or a gateway has".to_owned())
         } else {
-            self.evidence().is_rolled_back().then(|| "the agents have lost committed log entries".to_owned())
+            self.evidence()
+                .is_rolled_back()
+                .then(|| "the agents have lost committed log entries".to_owned())
         };
         [
-            (ConditionKind::ConfigPending, is_pending.then(|| self.rejection.clone())),
+            (
+                ConditionKind::ConfigPending,
+                is_pending.then(|| self.rejection.clone()),
+            ),
             (ConditionKind::ConfigRolledBack, rolled_back),
             (ConditionKind::ConfigConflict, self.conflicts(now)),
             (ConditionKind::LogHoldersOffline, self.offline_log_holders()),
@@ -599,7 +701,10 @@ impl GroupController {
 
     /// Returns the agents whose revocation matters to the controller.
     pub fn known_agents(&self) -> impl Iterator<Item = AgentId> {
-        self.site.membership.agents().chain(self.site.grant.as_ref().map(|grant| grant.seed))
+        self.site
+            .membership
+            .agents()
+            .chain(self.site.grant.as_ref().map(|grant| grant.seed))
     }
 
     /// Returns whether the local agents alone cannot settle the group's membership or its recovery.
@@ -609,8 +714,8 @@ impl GroupController {
         }
         let evidence = self.evidence();
         let agreed = &self.site.membership;
-        let mut voters =
-            reports(&self.surroundings.local).filter(|(agent, _)| agreed.set.voters.contains(agent));
+        let mut voters = reports(&self.surroundings.local)
+            .filter(|(agent, _)| agreed.set.voters.contains(agent));
         let disagrees = |report: &AgentReport| {
             evidence.is_behind(report) || !Membership::reported(report).has_same_members(agreed)
         };
@@ -653,10 +758,23 @@ impl GroupController {
     /// the only way to start a group, or to recover one.
     pub fn grant(&self, seed: AgentId, reason: GrantReason, now: Now) -> Option<SiteWrite> {
         let epoch = self.evidence().next_epoch(now.unix_ms);
-        let grant = EpochGrant { group: self.group, epoch, seed, reason, issued_at_ms: now.unix_ms };
+        let grant = EpochGrant {
+            group: self.group,
+            epoch,
+            seed,
+            reason,
+            issued_at_ms: now.unix_ms,
+        };
         let grant = Some(Signed::new(grant, &*self.key));
-        let site = SiteRecord { grant: grant.clone(), ..self.site.clone() };
-        Some(SiteWrite { version: self.stored.as_ref()?.site_version, site, grant })
+        let site = SiteRecord {
+            grant: grant.clone(),
+            ..self.site.clone()
+        };
+        Some(SiteWrite {
+            version: self.stored.as_ref()?.site_version,
+            site,
+            grant,
+        })
     }
 
     /// Returns the edit that creates a declared resource, or gives ports to the resources without one.
@@ -666,23 +784,37 @@ impl GroupController {
         }
         let members = &self.site.membership.members;
         let attributes = members.values().map(|member| &member.attributes).collect();
-        let declarations = Declarations { config: &self.config, members: attributes };
+        let declarations = Declarations {
+            config: &self.config,
+            members: attributes,
+        };
         // A declaration is relative to the config that its agent has.
-        let is_in_sync =
-            self.working_members().any(|(_, report)| report.replicated_config == self.config.version());
-        let mut declaring =
-            members.iter().filter(|(agent, _)| is_in_sync && !self.surroundings.revoked.contains(agent));
+        let is_in_sync = self
+            .working_members()
+            .any(|(_, report)| report.replicated_config == self.config.version());
+        let mut declaring = members
+            .iter()
+            .filter(|(agent, _)| is_in_sync && !self.surroundings.revoked.contains(agent));
         let declared = declaring.find_map(|(agent, member)| {
-            let setting =
-                declarations.setting_for(member.attributes.quick_start.as_ref()?, member.declared_at)?;
-            Some(AutomaticEdit { author: format!("agent {agent}"), settings: vec![setting] })
+            let setting = declarations
+                .setting_for(member.attributes.quick_start.as_ref()?, member.declared_at)?;
+            Some(AutomaticEdit {
+                author: format!("agent {agent}"),
+                settings: vec![setting],
+            })
         });
         declared.or_else(|| {
             let settings = self.config.entries().map(|entry| &entry.setting);
-            let portless = settings
-                .filter(|setting| setting.as_resource().is_some_and(|(_, known)| known.listen.port == 0));
+            let portless = settings.filter(|setting| {
+                setting
+                    .as_resource()
+                    .is_some_and(|(_, known)| known.listen.port == 0)
+            });
             let settings: Vec<_> = portless.cloned().collect();
-            (!settings.is_empty()).then(|| AutomaticEdit { author: GATEWAY_AUTHOR.to_owned(), settings })
+            (!settings.is_empty()).then(|| AutomaticEdit {
+                author: GATEWAY_AUTHOR.to_owned(),
+                settings,
+            })
         })
     }
 
@@ -716,31 +848,46 @@ impl GroupController {
 
     /// Checks that the group can install a config through this gateway now.
     pub(crate) fn check_quorum(&self) -> Result<(), EditError> {
-        let members = || reports(&self.surroundings.local).filter(|(agent, _)| self.is_member(*agent));
+        let members =
+            || reports(&self.surroundings.local).filter(|(agent, _)| self.is_member(*agent));
         let voters = &self.site.membership.set.voters;
-        let local_voters = members().filter(|(agent, _)| voters.contains(agent)).count();
-        let witnesses =
-            self.working_members().filter(|(agent, _)| local_voters == 0 || voters.contains(agent)).count();
+        let local_voters = members()
+            .filter(|(agent, _)| voters.contains(agent))
+            .count();
+        let witnesses = self
+            .working_members()
+            .filter(|(agent, _)| local_voters == 0 || voters.contains(agent))
+            .count();
         // One voter's claim does not outweigh two that deny it.
         if witnesses > 0 && witnesses * 2 >= local_voters {
             return Ok(());
         }
         let reachable = members().map(|(agent, report)| {
             let can_vote = |voter: &&AgentId| {
-                if **voter == agent { !report.raft.failed } else { report.reachable_peers.contains(voter) }
+                if **voter == agent {
+                    !report.raft.failed
+                } else {
+                    report.reachable_peers.contains(voter)
+                }
             };
             voters.iter().filter(can_vote).count()
         });
         Err(match reachable.max() {
             None => EditError::NoAgent,
             Some(reachable) if reachable >= majority(voters) => EditError::NoLeader,
-            Some(reachable) => EditError::NoQuorum { voters: voters.len(), reachable },
+            Some(reachable) => EditError::NoQuorum {
+                voters: voters.len(),
+                reachable,
+            },
         })
     }
 
     /// Returns the feature level of the group, if it is known.
     pub(crate) fn feature_level(&self) -> Option<FeatureLevel> {
-        self.working_members().map(|(_, report)| report.feature_level).max().or(self.site.level)
+        self.working_members()
+            .map(|(_, report)| report.feature_level)
+            .max()
+            .or(self.site.level)
     }
 
     pub(crate) fn has_local_agents(&self) -> bool {
@@ -753,10 +900,17 @@ impl GroupController {
 
     fn next_fetches(&mut self, now: Now) -> Vec<Task> {
         let mut tasks = Vec::new();
-        for (agent, report) in reports(&self.surroundings.local).filter(|_| self.diverged.is_none()) {
-            let Some(version) = self.unknown_config(report) else { continue };
-            let Some(link) = self.links.get_mut(&agent) else { continue };
-            let is_due = link.unknown_since_ms.is_some_and(|since_ms| now.ms >= since_ms + FETCH_DELAY_MS);
+        for (agent, report) in reports(&self.surroundings.local).filter(|_| self.diverged.is_none())
+        {
+            let Some(version) = self.unknown_config(report) else {
+                continue;
+            };
+            let Some(link) = self.links.get_mut(&agent) else {
+                continue;
+            };
+            let is_due = link
+                .unknown_since_ms
+                .is_some_and(|since_ms| now.ms >= since_ms + FETCH_DELAY_MS);
             if (is_due || !link.is_routable) && link.fetch.try_start(now.ms) {
                 tasks.push(Task::Fetch { agent, version });
             }
@@ -764,7 +918,11 @@ impl GroupController {
         tasks
     }
 
-    fn next_store_task(&mut self, recovery: Option<(AgentId, GrantReason)>, now: Now) -> Option<Task> {
+    fn next_store_task(
+        &mut self,
+        recovery: Option<(AgentId, GrantReason)>,
+        now: Now,
+    ) -> Option<Task> {
         if !self.store_tasks.is_ready(now.ms) {
             return None;
         }
@@ -791,7 +949,11 @@ impl GroupController {
 
     /// Returns the write that gives a store which went back in time everything that this gateway has seen.
     fn repair_of(&self, stored: &Arc<SignedConfig>, now: Now) -> ConfigWrite {
-        let mut write = ConfigWrite { base: stored.clone(), next: stored.clone(), conflicts: Vec::new() };
+        let mut write = ConfigWrite {
+            base: stored.clone(),
+            next: stored.clone(),
+            conflicts: Vec::new(),
+        };
         let mut input = self.revision_input(GATEWAY_AUTHOR, now);
         for other in self.diverged.iter().chain([&self.config]) {
             if other.includes(&write.next) {
@@ -803,16 +965,29 @@ impl GroupController {
             }
         }
         // The resource that has the port in the store keeps it. The other one gets a new port on the same host.
-        let has_waited = self.unsaved_since_ms.is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
-        let is_taken_in_group =
-            |listen| write.next.resources().filter(|(_, other)| other.listen == listen).count() > 1;
+        let has_waited = self
+            .unsaved_since_ms
+            .is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
+        let is_taken_in_group = |listen| {
+            write
+                .next
+                .resources()
+                .filter(|(_, other)| other.listen == listen)
+                .count()
+                > 1
+        };
         let moves = self.taken_addresses.iter().filter_map(|name| {
-            let known =
-                write.next.resource(name).filter(|known| has_waited || is_taken_in_group(known.listen))?;
+            let known = write
+                .next
+                .resource(name)
+                .filter(|known| has_waited || is_taken_in_group(known.listen))?;
             Some(Setting::resource(
                 name.clone(),
                 known.resource.clone(),
-                ListenAddress { port: 0, ..known.listen },
+                ListenAddress {
+                    port: 0,
+                    ..known.listen
+                },
             ))
         });
         input.is_low_priority = true;
@@ -825,26 +1000,39 @@ impl GroupController {
     /// Sends the stored config to one member of a group that lacks it: to the leader, or else to each in turn.
     fn next_install(&mut self, now: Now) -> Option<Task> {
         let version = self.config.version();
-        if !self.is_saved() || self.links.values().any(|link| link.is_installing(version, now.ms)) {
+        if !self.is_saved()
+            || self
+                .links
+                .values()
+                .any(|link| link.is_installing(version, now.ms))
+        {
             return None;
         }
         let voters = self.voters();
-        let holders = self
-            .working_members()
-            .filter(|(agent, report)| voters.contains(agent) && report.replicated_config == version);
+        let holders = self.working_members().filter(|(agent, report)| {
+            voters.contains(agent) && report.replicated_config == version
+        });
         if holders.count() >= majority(&voters) {
             return None;
         }
         let followers_of = |leader: AgentId| {
-            self.working_members().filter(|(_, report)| report.leader == Some(leader)).count()
+            self.working_members()
+                .filter(|(_, report)| report.leader == Some(leader))
+                .count()
         };
         let lagging = self.working_members().filter(|(agent, report)| {
             report.replicated_config != version
                 && self.includes(report.replicated_config)
-                && self.links.get(agent).is_some_and(|link| link.may_install(version, now.ms))
+                && self
+                    .links
+                    .get(agent)
+                    .is_some_and(|link| link.may_install(version, now.ms))
         });
         let (agent, report) = lagging.min_by_key(|(agent, _)| {
-            (self.links[agent].turn(version), std::cmp::Reverse(followers_of(*agent)))
+            (
+                self.links[agent].turn(version),
+                std::cmp::Reverse(followers_of(*agent)),
+            )
         })?;
         self.start_install(agent, report.replicated_config, false, now)
     }
@@ -859,10 +1047,18 @@ impl GroupController {
                 && report.config != version
                 && self.is_member(*agent)
                 && self.includes(report.config)
-                && self.links.get(agent).is_some_and(|link| link.may_install(version, now.ms))
+                && self
+                    .links
+                    .get(agent)
+                    .is_some_and(|link| link.may_install(version, now.ms))
         });
-        let lagging: Vec<_> = lagging.map(|(agent, report)| (agent, report.config)).collect();
-        lagging.into_iter().filter_map(|(agent, held)| self.start_install(agent, held, true, now)).collect()
+        let lagging: Vec<_> = lagging
+            .map(|(agent, report)| (agent, report.config))
+            .collect();
+        lagging
+            .into_iter()
+            .filter_map(|(agent, held)| self.start_install(agent, held, true, now))
+            .collect()
     }
 
     fn start_install(
@@ -873,9 +1069,17 @@ impl GroupController {
         now: Now,
     ) -> Option<Task> {
         let link = self.links.get_mut(&agent)?;
-        let update = self.config.update_since(if link.needs_all_entries { 0 } else { held.revision })?;
+        let update = self.config.update_since(if link.needs_all_entries {
+            0
+        } else {
+            held.revision
+        })?;
         link.start_install(update.head.version, is_catch_up, now.ms);
-        Some(Task::Install { agent, update, is_catch_up })
+        Some(Task::Install {
+            agent,
+            update,
+            is_catch_up,
+        })
     }
 
     /// Returns the pending grant for as long as its seed should get it. A bootstrap grant goes by enrollment instead.
@@ -887,12 +1091,15 @@ impl GroupController {
             GrantReason::Rollback | GrantReason::Replacement => true,
         };
         let is_fresh = now.unix_ms.abs_diff(grant.issued_at_ms) < GRANT_LIFETIME_MS;
-        (is_needed && is_fresh && evidence.contacts.contains_key(&grant.seed)).then(|| grant.clone())
+        (is_needed && is_fresh && evidence.contacts.contains_key(&grant.seed))
+            .then(|| grant.clone())
     }
 
     fn conflicts(&self, now: Now) -> Option<String> {
-        let merge =
-            self.config.last_merge().filter(|merge| now.unix_ms < merge.at_ms + CONFLICT_LIFETIME_MS)?;
+        let merge = self
+            .config
+            .last_merge()
+            .filter(|merge| now.unix_ms < merge.at_ms + CONFLICT_LIFETIME_MS)?;
         let names: Vec<_> = merge.conflicts.iter().map(ToString::to_string).collect();
         (!names.is_empty()).then(|| names.join(", "))
     }
@@ -906,9 +1113,15 @@ impl GroupController {
         {
             return None;
         }
-        let holders =
-            self.site.membership.members.iter().filter(|(id, _)| !self.surroundings.revoked.contains(id));
-        let holders: Vec<_> = holders.map(|(id, member)| format!("{id} ({})", member.name)).collect();
+        let holders = self
+            .site
+            .membership
+            .members
+            .iter()
+            .filter(|(id, _)| !self.surroundings.revoked.contains(id));
+        let holders: Vec<_> = holders
+            .map(|(id, member)| format!("{id} ({})", member.name))
+            .collect();
         (!holders.is_empty()).then(|| holders.join(", "))
     }
 
@@ -916,15 +1129,16 @@ impl GroupController {
     /// the store was restored to before the group's first agent, or a learner's copy of a later epoch that has no leader.
     fn has_conflicting_log(&self) -> bool {
         let known = &self.site.membership;
-        reports(&self.surroundings.local).filter(|(agent, _)| self.proven_voters.contains(agent)).any(
-            |(agent, report)| {
+        reports(&self.surroundings.local)
+            .filter(|(agent, _)| self.proven_voters.contains(agent))
+            .any(|(agent, report)| {
                 let own_voters = &report.raft.voters;
                 let is_learner = !own_voters.is_empty() && !own_voters.contains(&agent);
-                let is_outsider = !known.contains(agent) && own_voters.is_disjoint(&known.set.voters);
+                let is_outsider =
+                    !known.contains(agent) && own_voters.is_disjoint(&known.set.voters);
                 report.epoch == known.set.epoch && is_outsider
                     || report.epoch > known.set.epoch && is_learner && !report.has_quorum
-            },
-        )
+            })
     }
 
     /// Returns whether the config is known to include `version`.
@@ -933,17 +1147,24 @@ impl GroupController {
     }
 
     fn unknown_config(&self, report: &AgentReport) -> Option<ConfigVersion> {
-        [report.config, report.replicated_config].into_iter().find(|version| !self.includes(*version))
+        [report.config, report.replicated_config]
+            .into_iter()
+            .find(|version| !self.includes(*version))
     }
 
     /// Returns whether the store had every config that this gateway has seen, when it was last read or written.
     fn is_saved(&self) -> bool {
         self.diverged.is_none()
-            && self.stored.as_ref().is_some_and(|stored| stored.config.version() == self.config.version())
+            && self
+                .stored
+                .as_ref()
+                .is_some_and(|stored| stored.config.version() == self.config.version())
     }
 
     fn is_site_unsaved(&self) -> bool {
-        self.stored.as_ref().is_some_and(|stored| self.site.differs_from(&stored.site))
+        self.stored
+            .as_ref()
+            .is_some_and(|stored| self.site.differs_from(&stored.site))
     }
 
     /// Returns the agreed voters that are not revoked. A revoked one never reports again, so a majority that counted

@@ -62,7 +62,10 @@ impl Pacer {
     }
 
     pub(crate) fn succeed(&mut self, not_before_ms: u64) {
-        *self = Self { not_before_ms, ..Self::default() };
+        *self = Self {
+            not_before_ms,
+            ..Self::default()
+        };
     }
 
     pub(crate) fn fail(&mut self, now_ms: u64) {
@@ -79,7 +82,11 @@ impl AgentLink {
     /// Returns whether `version` may be sent to this agent now. A new config need not wait for the backoff of an
     /// older one.
     pub(crate) fn may_install(&self, version: ConfigVersion, now_ms: u64) -> bool {
-        self.install.is_ready(if version == self.sent { now_ms } else { u64::MAX })
+        self.install.is_ready(if version == self.sent {
+            now_ms
+        } else {
+            u64::MAX
+        })
     }
 
     /// Returns whether a request to this agent may yet deliver `version`, so that no other agent needs to be asked.
@@ -91,7 +98,12 @@ impl AgentLink {
         }
     }
 
-    pub(crate) const fn start_install(&mut self, version: ConfigVersion, is_catch_up: bool, now_ms: u64) {
+    pub(crate) const fn start_install(
+        &mut self,
+        version: ConfigVersion,
+        is_catch_up: bool,
+        now_ms: u64,
+    ) {
         self.install.started_ms = Some(now_ms);
         self.was_catch_up = is_catch_up;
         self.sent = version;
@@ -99,7 +111,11 @@ impl AgentLink {
 
     /// Returns when the last install ended, roughly. Members take turns in this order.
     pub(crate) fn turn(&self, version: ConfigVersion) -> u64 {
-        if self.sent == version { self.install.not_before_ms } else { 0 }
+        if self.sent == version {
+            self.install.not_before_ms
+        } else {
+            0
+        }
     }
 
     pub(crate) fn finish_install(&mut self, result: &InstallResult, now_ms: u64) {

@@ -89,7 +89,10 @@ pub enum EditError {
          and revoke any that are no longer in use"
     )]
     #[strum(serialize = "feature_level_too_low")]
-    Level { needs: FeatureLevel, level: FeatureLevel },
+    Level {
+        needs: FeatureLevel,
+        level: FeatureLevel,
+    },
     #[error("a group can have at most {MAX_RESOURCES} resources")]
     TooManyResources,
     #[error("a group can have at most {MAX_SECRETS} secrets")]
@@ -170,11 +173,15 @@ impl Edit {
     pub fn on_loaded(&mut self, stored: Option<&SignedConfig>) {
         self.phase = match (&self.phase, stored) {
             (Phase::Verifying(config), Some(stored)) if is_unmerged_successor(stored, config) => {
-                Phase::Done(Ok(EditOutcome { config: config.clone(), is_pending: false }))
+                Phase::Done(Ok(EditOutcome {
+                    config: config.clone(),
+                    is_pending: false,
+                }))
             }
-            (Phase::Verifying(config), _) => {
-                Phase::Done(Err(unconfirmed(config, "the store is unavailable, or has gone back in time")))
-            }
+            (Phase::Verifying(config), _) => Phase::Done(Err(unconfirmed(
+                config,
+                "the store is unavailable, or has gone back in time",
+            ))),
             _ => Phase::Admitting,
         };
     }
@@ -190,20 +197,30 @@ impl Edit {
         now: Now,
     ) -> Option<ConfigWrite> {
         let is_low_priority = self.mode == EditMode::Automatic;
-        let input = RevisionInput { is_low_priority, ..controller.revision_input(author, now) };
+        let input = RevisionInput {
+            is_low_priority,
+            ..controller.revision_input(author, now)
+        };
         let Some(next) = base.edit(settings, input) else {
             // This may be the retry of an unconfirmed edit, so it waits like any other.
             self.on_committed(base);
             return None;
         };
-        self.needs =
-            next.changes_from(base).map(|entry| entry.setting.required_level()).max().unwrap_or_default();
+        self.needs = next
+            .changes_from(base)
+            .map(|entry| entry.setting.required_level())
+            .max()
+            .unwrap_or_default();
         if let Err(error) = check_limits(base, &next) {
             self.phase = Phase::Done(Err(error));
             return None;
         }
         self.check_level(controller).ok()?;
-        Some(ConfigWrite { base: base.clone(), next: Arc::new(next), conflicts: Vec::new() })
+        Some(ConfigWrite {
+            base: base.clone(),
+            next: Arc::new(next),
+            conflicts: Vec::new(),
+        })
     }
 
     pub fn on_saved(&mut self, write: &ConfigWrite, result: &CommitResult) {
@@ -216,7 +233,10 @@ impl Edit {
     fn on_committed(&mut self, config: &Arc<SignedConfig>) {
         self.stuck_since_ms = None;
         self.phase = match self.is_pending {
-            true => Phase::Done(Ok(EditOutcome { config: config.clone(), is_pending: true })),
+            true => Phase::Done(Ok(EditOutcome {
+                config: config.clone(),
+                is_pending: true,
+            })),
             false => Phase::Installing(config.clone()),
         };
     }
@@ -225,7 +245,8 @@ impl Edit {
         controller.check_saved(self.started_ms, now)?;
         let is_new_group = controller.site().membership.set.epoch == 0;
         // An agent that has just connected is about to report its log.
-        let is_starting = controller.has_local_agents() && now.ms < self.started_ms + SHORT_TIMEOUT_MS;
+        let is_starting =
+            controller.has_local_agents() && now.ms < self.started_ms + SHORT_TIMEOUT_MS;
         self.is_pending = self.mode != EditMode::Direct || is_new_group && !is_starting;
         if !self.is_pending {
             controller.check_quorum()?;
@@ -236,7 +257,10 @@ impl Edit {
     /// A new group needs a moment to learn which feature level all its members support, so this is worth a wait.
     fn check_level(&self, controller: &GroupController) -> Result<(), EditError> {
         match controller.feature_level() {
-            Some(level) if level < self.needs => Err(EditError::Level { needs: self.needs, level }),
+            Some(level) if level < self.needs => Err(EditError::Level {
+                needs: self.needs,
+                level,
+            }),
             _ => Ok(()),
         }
     }
@@ -274,7 +298,9 @@ impl Edit {
         let is_passing = matches!(obstacle, EditError::NoLeader | EditError::Restoring);
         self.stuck_since_ms = (!is_passing).then(|| self.stuck_since_ms.unwrap_or(now.ms));
         now.ms >= self.started_ms + TIMEOUT_MS
-            || self.stuck_since_ms.is_some_and(|since_ms| now.ms >= since_ms + SHORT_TIMEOUT_MS)
+            || self
+                .stuck_since_ms
+                .is_some_and(|since_ms| now.ms >= since_ms + SHORT_TIMEOUT_MS)
     }
 }
 
@@ -285,13 +311,17 @@ fn is_unmerged_successor(later: &SignedConfig, config: &SignedConfig) -> bool {
 }
 
 fn unconfirmed(config: &SignedConfig, cause: &str) -> EditError {
-    EditError::Unconfirmed { revision: config.revision(), cause: cause.to_owned() }
+    EditError::Unconfirmed {
+        revision: config.revision(),
+        cause: cause.to_owned(),
+    }
 }
 
 /// A merge may exceed a limit. Edits that make nothing worse are allowed then.
 fn check_limits(base: &SignedConfig, next: &SignedConfig) -> Result<(), EditError> {
-    let exceeds =
-        |limit: usize, size: fn(&SignedConfig) -> usize| size(next) > limit && size(next) > size(base);
+    let exceeds = |limit: usize, size: fn(&SignedConfig) -> usize| {
+        size(next) > limit && size(next) > size(base)
+    };
     if exceeds(MAX_RESOURCES, |config| config.resources().count()) {
         Err(EditError::TooManyResources)
     } else if exceeds(MAX_SECRETS, |config| config.secrets().count()) {

@@ -60,21 +60,31 @@ pub(crate) struct RecoveryTimer {
 
 impl RecoveryTimer {
     /// Returns the seed and the reason once a recovery is due. Call this several times a second until then.
-    pub(crate) fn check(&mut self, evidence: &Evidence, now_ms: u64) -> Option<(AgentId, GrantReason)> {
+    pub(crate) fn check(
+        &mut self,
+        evidence: &Evidence,
+        now_ms: u64,
+    ) -> Option<(AgentId, GrantReason)> {
         let delay_ms = millis(Timing::current().grant_delay);
         // After a stall of this process, the agents and the other gateways only seem to be lost.
         let was_stalled = now_ms - std::mem::replace(&mut self.last_check_ms, now_ms) > delay_ms;
         let running = self.running.take().filter(|_| !was_stalled);
         let (seed, reason) = evidence.automatic_seed().filter(|_| evidence.is_complete)?;
         let position = evidence.site.membership.set.position();
-        let since_ms = running.filter(|old| (old.0, old.1) == (reason, position)).map_or(now_ms, |old| old.2);
+        let since_ms = running
+            .filter(|old| (old.0, old.1) == (reason, position))
+            .map_or(now_ms, |old| old.2);
         self.running = Some((reason, position, since_ms));
         // After a restart of the gateways, the other voters need time to reconnect.
         let had_time = evidence.unreachable_voters() == 0
             || evidence.contacts.get(&seed)?.responding_ms
                 >= Some(millis(Timing::current().grant_reconnect_grace));
         // An old report looks like a log that has gone back.
-        let delays = if reason == GrantReason::Rollback && evidence.has_remote_contacts { 3 } else { 1 };
+        let delays = if reason == GrantReason::Rollback && evidence.has_remote_contacts {
+            3
+        } else {
+            1
+        };
         (had_time && now_ms - since_ms >= delays * delay_ms).then_some((seed, reason))
     }
 }
@@ -87,7 +97,8 @@ impl Evidence {
     /// Returns whether a voter reports a quorum in the current epoch. Without a connected voter, any member's report
     /// counts.
     pub fn has_quorum(&self) -> bool {
-        self.quorum_reports().any(|report| report.epoch == self.epoch())
+        self.quorum_reports()
+            .any(|report| report.epoch == self.epoch())
     }
 
     /// Chooses the seed for an admin's recovery: `preferred`, or else the member with the newest log.
@@ -100,32 +111,45 @@ impl Evidence {
             return Err(RecoveryRefused::HasQuorum);
         }
         let refusal = preferred.map_or(RecoveryRefused::NoSurvivor, RecoveryRefused::NotEligible);
-        self.newest(|agent| preferred.is_none_or(|preferred| preferred == agent)).ok_or(refusal)
+        self.newest(|agent| preferred.is_none_or(|preferred| preferred == agent))
+            .ok_or(refusal)
     }
 
     /// Returns the seed of the recovery that the group needs, if it can have one without an admin's decision.
     pub(crate) fn automatic_seed(&self) -> Option<(AgentId, GrantReason)> {
         let remaining: BTreeSet<_> = self.voters().collect();
         if remaining.is_empty() {
-            return self.newest(|_| self.is_orphaned()).map(|seed| (seed, GrantReason::Replacement));
+            return self
+                .newest(|_| self.is_orphaned())
+                .map(|seed| (seed, GrantReason::Replacement));
         }
         // The agent with the conflicting log is never the seed, so claiming to have one gains it nothing.
         let is_current = |agent| {
-            self.report(agent).is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
+            self.report(agent)
+                .is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
         };
-        if let Some(seed) =
-            self.newest(|agent| self.has_conflicting_log && remaining.contains(&agent) && is_current(agent))
-        {
+        if let Some(seed) = self.newest(|agent| {
+            self.has_conflicting_log && remaining.contains(&agent) && is_current(agent)
+        }) {
             return Some((seed, GrantReason::Rollback));
         }
         if self.is_rolled_back() {
-            return self.newest(|agent| remaining.contains(&agent)).map(|seed| (seed, GrantReason::Rollback));
+            return self
+                .newest(|agent| remaining.contains(&agent))
+                .map(|seed| (seed, GrantReason::Rollback));
         }
         // A quorum in a later epoch comes from an offline recovery, which an admin confirms.
-        if self.quorum_reports().any(|report| report.epoch >= self.epoch()) {
+        if self
+            .quorum_reports()
+            .any(|report| report.epoch >= self.epoch())
+        {
             return None;
         }
-        let working: BTreeSet<_> = remaining.iter().copied().filter(|voter| self.may_vote(*voter)).collect();
+        let working: BTreeSet<_> = remaining
+            .iter()
+            .copied()
+            .filter(|voter| self.may_vote(*voter))
+            .collect();
         let unreachable = self.unreachable_voters();
         // In a group of two, the gateway may give up on the other voter. In a larger one, only an admin may.
         let is_tie = remaining.len() <= 2 && working.len() <= 1 && unreachable <= 1;
@@ -140,32 +164,44 @@ impl Evidence {
             unable.count() * 2 >= report.raft.voters.len()
         };
         let lacks_votes = working.len() <= self.site.membership.set.voters.len() / 2
-            || working.iter().filter_map(|voter| self.report(*voter)).any(cannot_win);
+            || working
+                .iter()
+                .filter_map(|voter| self.report(*voter))
+                .any(cannot_win);
         let cannot_regain_quorum = unreachable == 0 && lacks_votes;
         (is_tie || cannot_regain_quorum).then_some((seed, GrantReason::QuorumLost))
     }
 
     /// Returns whether the group has neither a voter nor a seed that is not revoked.
     pub(crate) fn is_orphaned(&self) -> bool {
-        let bootstrap = self.site.pending_grant().filter(|grant| grant.reason == GrantReason::Bootstrap);
-        self.voters().next().is_none() && bootstrap.is_none_or(|grant| self.revoked.contains(&grant.seed))
+        let bootstrap = self
+            .site
+            .pending_grant()
+            .filter(|grant| grant.reason == GrantReason::Bootstrap);
+        self.voters().next().is_none()
+            && bootstrap.is_none_or(|grant| self.revoked.contains(&grant.seed))
     }
 
     /// Returns whether a majority of the voters lacks log entries that a majority has applied. Raft cannot repair
     /// that, because the logs may now differ at the same term and index.
     pub(crate) fn is_rolled_back(&self) -> bool {
-        let running =
-            || self.voters().filter_map(|voter| self.report(voter)).filter(|report| !report.raft.failed);
+        let running = || {
+            self.voters()
+                .filter_map(|voter| self.report(voter))
+                .filter(|report| !report.raft.failed)
+        };
         // While part of the group works, a voter that is cut off from it is merely lagging. Counting that voter would
         // let one liar complete the majority.
         let is_working = running().any(|report| report.has_quorum && !self.is_behind(report));
-        let behind = running().filter(|report| self.is_behind(report) && (report.has_quorum || !is_working));
+        let behind =
+            running().filter(|report| self.is_behind(report) && (report.has_quorum || !is_working));
         behind.count() > self.voters().count() / 2
     }
 
     /// Returns whether a log ends before the last position that a majority has applied.
     pub(crate) fn is_behind(&self, report: &AgentReport) -> bool {
-        (report.epoch, report.raft.last_log_index.max(report.applied)) < self.site.membership.set.position()
+        (report.epoch, report.raft.last_log_index.max(report.applied))
+            < self.site.membership.set.position()
     }
 
     /// Returns the epoch for a new grant, which is later than any that a member is in or was granted.
@@ -174,10 +210,15 @@ impl Evidence {
         // An offline recovery may have put a member ahead. A liar must not be able to use up the epochs.
         let limit = known.saturating_add(MAX_UNKNOWN_RECOVERIES * EPOCHS_PER_RECOVERY);
         let reported = reports(&self.contacts).filter(|(agent, _)| self.is_eligible(*agent));
-        match reported.map(|(_, report)| report.epoch).filter(|epoch| *epoch <= limit).fold(known, u64::max) {
+        match reported
+            .map(|(_, report)| report.epoch)
+            .filter(|epoch| *epoch <= limit)
+            .fold(known, u64::max)
+        {
             0 => 1,
             latest => {
-                (latest / EPOCHS_PER_RECOVERY + 1) * EPOCHS_PER_RECOVERY + unix_ms % EPOCHS_PER_RECOVERY
+                (latest / EPOCHS_PER_RECOVERY + 1) * EPOCHS_PER_RECOVERY
+                    + unix_ms % EPOCHS_PER_RECOVERY
             }
         }
     }
@@ -188,11 +229,18 @@ impl Evidence {
 
     /// Returns the voters that are not revoked.
     fn voters(&self) -> impl Iterator<Item = AgentId> {
-        self.site.membership.set.voters.difference(&self.revoked).copied()
+        self.site
+            .membership
+            .set
+            .voters
+            .difference(&self.revoked)
+            .copied()
     }
 
     fn unreachable_voters(&self) -> usize {
-        self.voters().filter(|voter| !self.contacts.contains_key(voter)).count()
+        self.voters()
+            .filter(|voter| !self.contacts.contains_key(voter))
+            .count()
     }
 
     /// Returns whether a voter is connected and has not itself said that it cannot vote in the current epoch.
@@ -200,7 +248,9 @@ impl Evidence {
         let can_vote = |report: &AgentReport| {
             !report.raft.failed && !report.raft.voters.is_empty() && report.epoch == self.epoch()
         };
-        self.contacts.get(&voter).is_some_and(|contact| contact.report.as_ref().is_none_or(can_vote))
+        self.contacts
+            .get(&voter)
+            .is_some_and(|contact| contact.report.as_ref().is_none_or(can_vote))
     }
 
     fn quorum_reports(&self) -> impl Iterator<Item = &AgentReport> {
@@ -210,11 +260,14 @@ impl Evidence {
             true => membership.set.voters.contains(agent),
             false => membership.contains(*agent),
         });
-        witnesses.map(|(_, report)| report).filter(|report| report.has_quorum)
+        witnesses
+            .map(|(_, report)| report)
+            .filter(|report| report.has_quorum)
     }
 
     fn is_eligible(&self, agent: AgentId) -> bool {
-        self.site.membership.contains(agent) || self.is_orphaned() && self.replacements.contains(&agent)
+        self.site.membership.contains(agent)
+            || self.is_orphaned() && self.replacements.contains(&agent)
     }
 
     /// Returns the possible seed with the most up-to-date log (Raft thesis, section 3.6.1).
@@ -225,7 +278,11 @@ impl Evidence {
             is_running && self.is_eligible(*agent) && is_wanted(*agent)
         });
         let newest = candidates.max_by_key(|(agent, report)| {
-            let log = (report.epoch, report.raft.last_log_term, report.raft.last_log_index);
+            let log = (
+                report.epoch,
+                report.raft.last_log_term,
+                report.raft.last_log_index,
+            );
             (!self.is_behind(report), log, Reverse(*agent))
         });
         newest.map(|(agent, _)| agent)

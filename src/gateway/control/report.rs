@@ -72,7 +72,10 @@ impl ReportedMembers {
     pub fn new(members: Arc<Members>) -> Self {
         // Serialization fails only for map keys that are not strings.
         let digest = Sha256::digest(serde_json::to_vec(&members).unwrap_or_default());
-        Self { digest: std::array::from_fn(|index| digest[index]), members }
+        Self {
+            digest: std::array::from_fn(|index| digest[index]),
+            members,
+        }
     }
 }
 
@@ -84,6 +87,10 @@ impl AgentReport {
 }
 
 /// Returns the reports of the agents that have sent one.
-pub(crate) fn reports(contacts: &Contacts) -> impl Iterator<Item = (AgentId, &AgentReport)> + Clone {
-    contacts.iter().filter_map(|(id, contact)| Some((*id, contact.report.as_ref()?)))
+pub(crate) fn reports(
+    contacts: &Contacts,
+) -> impl Iterator<Item = (AgentId, &AgentReport)> + Clone {
+    contacts
+        .iter()
+        .filter_map(|(id, contact)| Some((*id, contact.report.as_ref()?)))
 }

@@ -78,8 +78,20 @@ impl Control {
         gateway: GatewayId,
         drain: CancellationToken,
     ) -> Self {
-        let services = Services { store, registry, ingress, key, gateway, drain, started: Instant::now() };
-        Self { services: Arc::new(services), groups: Arc::default(), refreshed: Arc::default() }
+        let services = Services {
+            store,
+            registry,
+            ingress,
+            key,
+            gateway,
+            drain,
+            started: Instant::now(),
+        };
+        Self {
+            services: Arc::new(services),
+            groups: Arc::default(),
+            refreshed: Arc::default(),
+        }
     }
 
     /// Returns the handle of a group, and starts its controller if necessary.
@@ -107,7 +119,14 @@ impl Control {
     ///
     /// Fails if the store is unavailable. A group that cannot be read is skipped.
     pub async fn load_all(&self) -> Result<(), StoreError> {
-        for group in self.services.store.group_states().list_changes().await?.into_keys() {
+        for group in self
+            .services
+            .store
+            .group_states()
+            .list_changes()
+            .await?
+            .into_keys()
+        {
             match self.group(group).load_at_startup().await {
                 Err(error @ StoreError::Corrupt { .. }) => {
                     error!(%group, error = &error as &dyn Error, "failed to read the group's config");
@@ -165,9 +184,14 @@ impl Control {
                 seen_counter = counter;
                 continue;
             }
-            let Ok(changes) = store.group_states().list_changes().await else { continue };
+            let Ok(changes) = store.group_states().list_changes().await else {
+                continue;
+            };
             let groups: BTreeSet<_> = changes.keys().chain(seen.keys()).copied().collect();
-            for group in groups.into_iter().filter(|group| changes.get(group) != seen.get(group)) {
+            for group in groups
+                .into_iter()
+                .filter(|group| changes.get(group) != seen.get(group))
+            {
                 // A row is gone if the group was deleted, or if the store was restored.
                 let running = self.groups.lock().get(&group).cloned();
                 if let Some(handle) =
@@ -183,12 +207,20 @@ impl Control {
 
     /// Starts the controllers of new groups, and stops those of deleted ones.
     fn follow_registry(&self) {
-        let existing: BTreeSet<_> =
-            self.services.registry.directory().stored_group_ids().into_iter().collect();
-        existing.iter().for_each(|group| self.group(*group).mark_existing());
+        let existing: BTreeSet<_> = self
+            .services
+            .registry
+            .directory()
+            .stored_group_ids()
+            .into_iter()
+            .collect();
+        existing
+            .iter()
+            .for_each(|group| self.group(*group).mark_existing());
         let handles = self.handles();
-        for handle in
-            handles.iter().filter(|handle| !existing.contains(&handle.id) && handle.may_be_deleted())
+        for handle in handles
+            .iter()
+            .filter(|handle| !existing.contains(&handle.id) && handle.may_be_deleted())
         {
             self.remove_group(handle.id);
         }
@@ -220,23 +252,38 @@ impl Control {
         let peers: Vec<BTreeMap<GroupId, PublishedContacts>> = peers.iter().map(decode).collect();
         let mut published = BTreeMap::new();
         for handle in self.handles() {
-            let answers: Vec<_> = peers.iter().filter_map(|peer| peer.get(&handle.id)).collect();
+            let answers: Vec<_> = peers
+                .iter()
+                .filter_map(|peer| peer.get(&handle.id))
+                .collect();
             let is_inquiry = handle.is_inquiring();
             if !is_inquiry && !answers.iter().any(|answer| answer.is_inquiry) {
                 continue;
             }
-            let remote = answers.iter().flat_map(|answer| answer.contacts.clone()).collect();
+            let remote = answers
+                .iter()
+                .flat_map(|answer| answer.contacts.clone())
+                .collect();
             let contacts = handle.update(|controller, now| {
                 controller.on_peer_contacts(remote, answers.len() == peers.len(), now);
                 controller.local_contacts()
             });
-            published.insert(handle.id, PublishedContacts { is_inquiry, contacts });
+            published.insert(
+                handle.id,
+                PublishedContacts {
+                    is_inquiry,
+                    contacts,
+                },
+            );
         }
         if peers.is_empty() || published.is_empty() {
             return Ok(());
         }
         gateways
-            .publish_contacts(self.services.gateway, serde_json::to_vec(&published).unwrap_or_default())
+            .publish_contacts(
+                self.services.gateway,
+                serde_json::to_vec(&published).unwrap_or_default(),
+            )
             .await
     }
 
@@ -248,7 +295,11 @@ impl Control {
 impl Services {
     fn now(&self) -> Now {
         let ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Now { ms, unix_ms: now_ms(), random: rand::random() }
+        Now {
+            ms,
+            unix_ms: now_ms(),
+            random: rand::random(),
+        }
     }
 }
 

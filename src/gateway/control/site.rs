@@ -61,7 +61,9 @@ impl SiteRecord {
 
     /// Returns the grant whose seed has not been seen to start its epoch.
     pub fn pending_grant(&self) -> Option<&SignedGrant> {
-        self.grant.as_ref().filter(|grant| grant.epoch > self.membership.set.epoch)
+        self.grant
+            .as_ref()
+            .filter(|grant| grant.epoch > self.membership.set.epoch)
     }
 
     pub(crate) fn granted_epoch(&self) -> u64 {
@@ -74,7 +76,11 @@ impl Membership {
     pub(crate) fn reported(report: &AgentReport) -> Self {
         let members = report.members.members.clone();
         Self {
-            set: VoterSet { epoch: report.epoch, applied: report.applied, voters: voters_of(&members) },
+            set: VoterSet {
+                epoch: report.epoch,
+                applied: report.applied,
+                voters: voters_of(&members),
+            },
             members,
         }
     }
@@ -103,9 +109,12 @@ impl Membership {
         remote: &Contacts,
     ) -> Option<Self> {
         let remote = reports(remote).filter(|(id, _)| !local.contains_key(id));
-        let votes = reports(local).chain(remote).filter(|(id, _)| voters.contains(id));
+        let votes = reports(local)
+            .chain(remote)
+            .filter(|(id, _)| voters.contains(id));
         let mut proposals = reports(local).filter(|(id, _)| voters.contains(id));
-        proposals.find_map(|(_, proposal)| self.backed_by(proposal, votes.clone(), majority(voters)))
+        proposals
+            .find_map(|(_, proposal)| self.backed_by(proposal, votes.clone(), majority(voters)))
     }
 
     /// Returns the later membership that most of the `local` voters report, if they are only a minority. It applies
@@ -117,7 +126,9 @@ impl Membership {
         }
         let votes = reports(local).filter(|(id, _)| voters.contains(id));
         let most = votes.clone().count() / 2 + 1;
-        votes.clone().find_map(|(_, proposal)| self.backed_by(proposal, votes.clone(), most))
+        votes
+            .clone()
+            .find_map(|(_, proposal)| self.backed_by(proposal, votes.clone(), most))
     }
 
     fn backed_by<'a>(
@@ -131,14 +142,18 @@ impl Membership {
                 && vote.epoch == proposal.epoch
                 && vote.members.digest == proposal.members.digest
         };
-        let mut applied: Vec<_> =
-            votes.map(|(_, vote)| vote).filter(agrees).map(|vote| vote.applied).collect();
+        let mut applied: Vec<_> = votes
+            .map(|(_, vote)| vote)
+            .filter(agrees)
+            .map(|vote| vote.applied)
+            .collect();
         applied.sort_unstable();
         let mut backed = Self::reported(proposal);
         // At least one honest voter has applied this much, even if others lie.
         backed.set.applied = applied[applied.len().checked_sub(needed)?];
         // Voters that have restarted report an older membership while they replay their logs.
-        (backed.set.position() >= self.set.position() && !backed.set.voters.is_empty()).then_some(backed)
+        (backed.set.position() >= self.set.position() && !backed.set.voters.is_empty())
+            .then_some(backed)
     }
 }
 

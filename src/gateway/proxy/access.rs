@@ -41,13 +41,24 @@ impl Access {
         credential: Option<Arc<Credential>>,
         policy: watch::Receiver<Arc<GroupPolicy>>,
     ) -> Self {
-        let was_known = policy.borrow().resources.contains_key(&request.key.resource);
-        Self { request, credential, policy, was_known }
+        let was_known = policy
+            .borrow()
+            .resources
+            .contains_key(&request.key.resource);
+        Self {
+            request,
+            credential,
+            policy,
+            was_known,
+        }
     }
 
     /// Returns the name that appears in session records, which is empty for an anonymous caller.
     pub(crate) fn caller_name(&self) -> Arc<str> {
-        self.credential.as_ref().map(|credential| credential.principal().name.clone()).unwrap_or_default()
+        self.credential
+            .as_ref()
+            .map(|credential| credential.principal().name.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the tenant that the resource belongs to.
@@ -62,7 +73,10 @@ impl Access {
     /// Returns why the caller may not use the resource. A resource that this gateway has not heard of is no error,
     /// because routing waits for it or leaves the decision to a peer.
     pub(crate) fn check(&self) -> Result<(), Denial> {
-        let caller = self.credential.as_ref().map(|credential| credential.state());
+        let caller = self
+            .credential
+            .as_ref()
+            .map(|credential| credential.state());
         let policy = self.policy.borrow().clone();
         match decision::decide(&self.request, caller.as_ref(), &policy) {
             Err(Denial::ResourceDeleted) if !self.was_known => Ok(()),
@@ -73,7 +87,10 @@ impl Access {
     /// Waits until the caller may no longer use the resource. Cancel safe.
     pub(crate) async fn denied(&self) -> Denial {
         let mut policy = self.policy.clone();
-        let mut caller = self.credential.as_ref().map(|credential| credential.subscribe());
+        let mut caller = self
+            .credential
+            .as_ref()
+            .map(|credential| credential.subscribe());
         policy.mark_unchanged();
         loop {
             if let Err(denial) = self.check() {
@@ -110,6 +127,13 @@ pub(crate) fn loopback_access(
     };
     let credential =
         (!caller.is_empty()).then(|| Credential::new(Principal::for_resource(caller.into(), &key)));
-    dispatcher
-        .access(AccessRequest { key, from, entry: EntryPoint::LoopbackPort, protocol: None }, credential)
+    dispatcher.access(
+        AccessRequest {
+            key,
+            from,
+            entry: EntryPoint::LoopbackPort,
+            protocol: None,
+        },
+        credential,
+    )
 }

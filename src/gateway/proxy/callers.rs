@@ -129,10 +129,22 @@ struct CallerServices {
 
 impl CallerServices {
     /// Returns the access of a caller that has selected a resource by name.
-    fn named_access(&self, key: ResourceKey, from: SocketAddr, credential: Arc<Credential>) -> Access {
+    fn named_access(
+        &self,
+        key: ResourceKey,
+        from: SocketAddr,
+        credential: Arc<Credential>,
+    ) -> Access {
         let protocol = self.dispatcher.protocol(&key);
-        self.dispatcher
-            .access(AccessRequest { key, from, entry: EntryPoint::Authenticated, protocol }, Some(credential))
+        self.dispatcher.access(
+            AccessRequest {
+                key,
+                from,
+                entry: EntryPoint::Authenticated,
+                protocol,
+            },
+            Some(credential),
+        )
     }
 }
 
@@ -153,7 +165,10 @@ impl Callers {
             domain: config.domain,
             trust_source_networks: config.trust_source_networks,
         });
-        let rejections = Arc::new(RejectionReporter { registry, sessions: dispatcher.sessions().clone() });
+        let rejections = Arc::new(RejectionReporter {
+            registry,
+            sessions: dispatcher.sessions().clone(),
+        });
         let tasks = TaskTracker::new();
         let trusted_proxies = Arc::new(config.trusted_proxies);
         let services = CallerServices {
@@ -182,7 +197,14 @@ impl Callers {
             config.tunnel,
             config.tunnel_budget,
         ));
-        Self { services, logins, http, tunnels, tcp_tls: config.tls, unauthenticated: config.unauthenticated }
+        Self {
+            services,
+            logins,
+            http,
+            tunnels,
+            tcp_tls: config.tls,
+            unauthenticated: config.unauthenticated,
+        }
     }
 
     pub(crate) fn trusted_proxies(&self) -> &TrustedProxies {
@@ -236,7 +258,11 @@ impl Callers {
         let tasks = &self.services.tasks;
         match protocol {
             Protocol::Login(protocol) => {
-                let route = LoginRoute { resource: Some(port.key), server_name: None, lease: port.lease };
+                let route = LoginRoute {
+                    resource: Some(port.key),
+                    server_name: None,
+                    lease: port.lease,
+                };
                 tasks.spawn(self.logins.clone().serve(
                     protocol,
                     ClientConnection::Tcp(socket),
@@ -246,14 +272,24 @@ impl Callers {
                 ));
             }
             Protocol::Http => {
-                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, port, ticket));
+                tasks.spawn(
+                    self.http
+                        .clone()
+                        .serve_port(socket, remote_addr, port, ticket),
+                );
             }
         }
     }
 
     /// Spawns a task to reject a connection to a resource's port. A load balancer is often outside the allowed
     /// networks, so its health checks are not recorded.
-    pub(crate) fn deny(&self, socket: TcpStream, access: Access, denial: Denial, meters: Arc<SessionMeters>) {
+    pub(crate) fn deny(
+        &self,
+        socket: TcpStream,
+        access: Access,
+        denial: Denial,
+        meters: Arc<SessionMeters>,
+    ) {
         let mut ticket = self.admit_unauthenticated(access.request.from);
         let dispatcher = self.services.dispatcher.clone();
         self.services.tasks.spawn(async move {
@@ -272,7 +308,10 @@ impl Callers {
 
     /// Closes the sessions of callers whose tokens become invalid. Never returns.
     pub async fn revalidate_tokens_forever(&self) {
-        self.services.authenticator.revalidate_tokens_forever().await;
+        self.services
+            .authenticator
+            .revalidate_tokens_forever()
+            .await;
     }
 
     /// Tells the clients of caller tunnels to dial this process's successor.
@@ -307,7 +346,8 @@ impl Callers {
     /// Returns whether a request has an authorization header. Agents and peer gateways use client
     /// certificates instead.
     pub(crate) fn has_authorization_header(headers: &HeaderMap) -> bool {
-        headers.contains_key(header::AUTHORIZATION) || headers.contains_key(header::PROXY_AUTHORIZATION)
+        headers.contains_key(header::AUTHORIZATION)
+            || headers.contains_key(header::PROXY_AUTHORIZATION)
     }
 
     /// Answers a request for a session, for a tunnel, or for the list of usable resources.
@@ -329,16 +369,28 @@ impl Callers {
         }
         let result = match self.authenticate(request.headers(), client).await {
             Ok(principal) => match kind {
-                CallerRequestKind::Connect => self.handle_connect(request, principal, client.address).await,
-                CallerRequestKind::Tunnel => self.tunnels.accept(request, principal, client.address),
+                CallerRequestKind::Connect => {
+                    self.handle_connect(request, principal, client.address)
+                        .await
+                }
+                CallerRequestKind::Tunnel => {
+                    self.tunnels.accept(request, principal, client.address)
+                }
                 CallerRequestKind::Endpoints => Ok(self.endpoints_response(&principal)),
             },
             Err(error) => Err(error),
         };
         result.unwrap_or_else(|error| {
-            let host = request.uri().host().filter(|_| kind == CallerRequestKind::Connect);
-            let key = host.and_then(|host| self.services.resolver.resolve_for_rejection_record(host));
-            let context = self.services.rejections.report_http(&error, client.address, key.as_ref());
+            let host = request
+                .uri()
+                .host()
+                .filter(|_| kind == CallerRequestKind::Connect);
+            let key =
+                host.and_then(|host| self.services.resolver.resolve_for_rejection_record(host));
+            let context =
+                self.services
+                    .rejections
+                    .report_http(&error, client.address, key.as_ref());
             error.into_response(&context, matches!(kind, CallerRequestKind::Connect))
         })
     }
@@ -348,18 +400,31 @@ impl Callers {
         !headers.contains_key(header::ORIGIN) && self.authenticate(headers, client).await.is_ok()
     }
 
-    async fn authenticate(&self, headers: &HeaderMap, client: &ClientInfo) -> Result<Principal, CallerError> {
+    async fn authenticate(
+        &self,
+        headers: &HeaderMap,
+        client: &ClientInfo,
+    ) -> Result<Principal, CallerError> {
         if self.tunnels.is_stopping() {
             return Err(CallerError::Stopping);
         }
-        let principal = self.services.authenticator.authenticate_headers(headers).await?;
+        let principal = self
+            .services
+            .authenticator
+            .authenticate_headers(headers)
+            .await?;
         client.auth_state.mark_authenticated(principal.tenant);
         Ok(principal)
     }
 
     fn endpoints_response(&self, principal: &Principal) -> Response<Body> {
-        let mut response = Response::new(Body::from(self.services.resolver.endpoints_json(principal) + "\n"));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let mut response = Response::new(Body::from(
+            self.services.resolver.endpoints_json(principal) + "\n",
+        ));
+        response.headers_mut().insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
         response
     }
 }

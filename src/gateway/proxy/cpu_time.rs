@@ -6,12 +6,15 @@ use std::time::Duration;
 /// for a CPU, so a busy host does not make work look expensive.
 #[cfg(target_os = "linux")]
 pub fn thread_cpu_time() -> Duration {
-    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 /// Returns elapsed time, as an upper bound on CPU time.
 #[cfg(not(target_os = "linux"))]
 pub fn thread_cpu_time() -> Duration {
-    static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
+    static START: std::sync::LazyLock<std::time::Instant> =
+        std::sync::LazyLock::new(std::time::Instant::now);
     START.elapsed()
 }

@@ -52,7 +52,9 @@ use crate::{
     client::tcp_check::is_tcp_check,
     peering::PeerGateways,
     registry::{AgentLease, ChosenAgent, Registry},
-    sessions::{ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecorder},
+    sessions::{
+        ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecorder,
+    },
 };
 
 mod attempt;
@@ -205,7 +207,10 @@ struct SessionOpenOptions<'a> {
 
 impl DispatchError {
     fn new(failure: SessionFailure, detail: impl Into<String>) -> Self {
-        Self { failure, detail: detail.into() }
+        Self {
+            failure,
+            detail: detail.into(),
+        }
     }
 
     fn stopping() -> Self {
@@ -247,24 +252,43 @@ impl Dispatcher {
             shutdown,
             meters,
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Returns the access of a caller, which is anonymous unless it has a `credential`.
-    pub(crate) fn access(&self, request: AccessRequest, credential: Option<Arc<Credential>>) -> Access {
-        let policy = self.inner.registry.get_or_create_group(request.key.group).watch_policy();
+    pub(crate) fn access(
+        &self,
+        request: AccessRequest,
+        credential: Option<Arc<Credential>>,
+    ) -> Access {
+        let policy = self
+            .inner
+            .registry
+            .get_or_create_group(request.key.group)
+            .watch_policy();
         Access::new(request, credential, policy)
     }
 
     /// Returns the access that a connection has because of its port alone.
     pub(crate) fn port_access(&self, port: &Port, from: SocketAddr) -> Access {
-        let request =
-            AccessRequest { key: port.key.clone(), from, entry: port.entry, protocol: port.protocol };
+        let request = AccessRequest {
+            key: port.key.clone(),
+            from,
+            entry: port.entry,
+            protocol: port.protocol,
+        };
         self.access(request, port.credential())
     }
 
     /// Spawns a task that opens a session for a raw TCP caller and proxies it.
-    pub(crate) fn spawn_tcp_session(&self, caller: TcpStream, access: Access, meters: Arc<SessionMeters>) {
+    pub(crate) fn spawn_tcp_session(
+        &self,
+        caller: TcpStream,
+        access: Access,
+        meters: Arc<SessionMeters>,
+    ) {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         let recorder = self.begin_tcp_record(&access, &meters);
@@ -273,7 +297,9 @@ impl Dispatcher {
             Err(error) => return DispatcherInner::reset_caller(caller, recorder, error),
         };
         self.inner.tasks.spawn(async move {
-            inner.serve_tcp_caller(caller, &access, recorder, meters, opening).await;
+            inner
+                .serve_tcp_caller(caller, &access, recorder, meters, opening)
+                .await;
             drop(permit);
         });
     }
@@ -290,8 +316,12 @@ impl Dispatcher {
     }
 
     fn begin_tcp_record(&self, access: &Access, meters: &Arc<SessionMeters>) -> SessionRecorder {
-        let recorder =
-            self.inner.sessions.begin(&access.request.key, meters, access.request.from, rand::random());
+        let recorder = self.inner.sessions.begin(
+            &access.request.key,
+            meters,
+            access.request.from,
+            rand::random(),
+        );
         if access.credential.is_some() {
             recorder.set_caller_name(access.caller_name());
         }
@@ -323,9 +353,16 @@ impl Dispatcher {
     }
 
     /// Calls `read` with the resource's current config. Returns `None` if the resource does not exist.
-    pub(crate) fn with_resource<T>(&self, key: &ResourceKey, read: impl FnOnce(&Resource) -> T) -> Option<T> {
+    pub(crate) fn with_resource<T>(
+        &self,
+        key: &ResourceKey,
+        read: impl FnOnce(&Resource) -> T,
+    ) -> Option<T> {
         let policy = self.inner.registry.get_group(key.group)?.policy();
-        policy.resources.get(&key.resource).map(|known| read(&known.resource))
+        policy
+            .resources
+            .get(&key.resource)
+            .map(|known| read(&known.resource))
     }
 
     /// Applies the resource's resume timeout to a session that arrives on a caller's or a peer gateway's
@@ -335,7 +372,9 @@ impl Dispatcher {
         incoming: IncomingSession,
         key: &ResourceKey,
     ) -> Option<IncomingSession> {
-        let timeout = self.with_resource(key, |resource| resource.resume_timeout).flatten();
+        let timeout = self
+            .with_resource(key, |resource| resource.resume_timeout)
+            .flatten();
         if let Some(Err(error)) = timeout.map(|timeout| incoming.set_resume_timeout(timeout)) {
             incoming.reject(OpenResult::Busy, &error.to_string());
             return None;
@@ -344,10 +383,16 @@ impl Dispatcher {
     }
 
     /// Returns the resource's current revision, and a receiver that is notified of every change in its group.
-    pub(crate) fn watch_resource(&self, key: &ResourceKey) -> Option<(Revision, watch::Receiver<u64>)> {
+    pub(crate) fn watch_resource(
+        &self,
+        key: &ResourceKey,
+    ) -> Option<(Revision, watch::Receiver<u64>)> {
         let group = self.inner.registry.get_or_create_group(key.group);
         let changes = group.watch();
-        Some((group.view()?.resources.get(&key.resource)?.revision, changes))
+        Some((
+            group.view()?.resources.get(&key.resource)?.revision,
+            changes,
+        ))
     }
 
     /// Returns how long callers wait for an agent.
@@ -372,7 +417,10 @@ impl DispatcherInner {
     fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
         let label = self.registry.directory().group_label(group);
         let mut all = self.meters.lock();
-        let known = all.get(&group).filter(|meters| meters.label == label).cloned();
+        let known = all
+            .get(&group)
+            .filter(|meters| meters.label == label)
+            .cloned();
         known.unwrap_or_else(|| {
             let meters = SessionMeters::for_group(label);
             all.insert(group, meters.clone());
@@ -384,15 +432,22 @@ impl DispatcherInner {
     fn acquire_permit(&self, access: &Access) -> Result<SessionPermit, DispatchError> {
         let tenant = access.tenant();
         let quota = self.registry.quotas().limit(tenant, Quota::Sessions);
-        let permit = self.limiter.try_acquire(tenant, quota, access.request.from.ip());
+        let permit = self
+            .limiter
+            .try_acquire(tenant, quota, access.request.from.ip());
         permit.map_err(|error| DispatchError::new(SessionFailure::SessionLimit, error.to_string()))
     }
 
     fn default_options<'a>(&self, preface: &'a Bytes) -> SessionOpenOptions<'a> {
-        let reconnecting =
-            self.agents_expected_by.get().map(|by| by.saturating_duration_since(Instant::now()));
+        let reconnecting = self
+            .agents_expected_by
+            .get()
+            .map(|by| by.saturating_duration_since(Instant::now()));
         SessionOpenOptions {
-            agent_wait_timeout: self.limits.agent_wait_timeout.max(reconnecting.unwrap_or_default()),
+            agent_wait_timeout: self
+                .limits
+                .agent_wait_timeout
+                .max(reconnecting.unwrap_or_default()),
             may_forward: true,
             open_timeout: self.limits.open_timeout,
             retry_window: RETRY_WINDOW,
@@ -507,9 +562,10 @@ fn session_outcome_of_splice(end: SpliceOutcome) -> (SessionOutcome, String) {
     match end {
         SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
         SpliceOutcome::Session(reset) => (SessionOutcome::Reset(reset.reason), reset.detail),
-        SpliceOutcome::Socket(error) => {
-            (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string())
-        }
+        SpliceOutcome::Socket(error) => (
+            SessionOutcome::Reset(ResetReason::CallerDisconnected),
+            error.to_string(),
+        ),
     }
 }
 

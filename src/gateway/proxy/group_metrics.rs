@@ -12,8 +12,8 @@ use warren_tunnel::Liveness;
 use crate::{
     metrics::{
         AGENT_CONDITION, AGENT_SERVING, AGENTS, CLONED_AGENTS, CONFIG_REVISION, EXPECTED_AGENTS,
-        GROUP_CONDITION, GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE, PEER_SESSIONS, RESOURCE_CONDITION,
-        SESSIONS, TUNNELS,
+        GROUP_CONDITION, GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE, PEER_SESSIONS,
+        RESOURCE_CONDITION, SESSIONS, TUNNELS,
     },
     registry::{GroupHealthReport, GroupObservation},
     sessions::OpenSessions,
@@ -32,14 +32,17 @@ pub fn set_group_gauges(
 ) -> BTreeSet<GaugeSeries> {
     let label = || observed.label.to_string();
     let tunnels = observed.members.values().flat_map(|member| &member.tunnels);
-    let alive = tunnels.filter(|tunnel| tunnel.liveness == Liveness::Alive).count();
+    let alive = tunnels
+        .filter(|tunnel| tunnel.liveness == Liveness::Alive)
+        .count();
     gauge!(TUNNELS, "group" => label()).set(alive as f64);
     gauge!(SESSIONS, "group" => label()).set(open.local as f64);
     gauge!(PEER_SESSIONS, "group" => label()).set(open.forwarded as f64);
     if let Some(view) = &observed.view {
         gauge!(CONFIG_REVISION, "group" => label()).set(view.revision as f64);
     }
-    let mut members: BTreeMap<MemberStatus, u32> = MemberStatus::ALL.map(|status| (status, 0)).into();
+    let mut members: BTreeMap<MemberStatus, u32> =
+        MemberStatus::ALL.map(|status| (status, 0)).into();
     for health in report.evaluation.members.values() {
         *members.entry(health.status).or_default() += 1;
     }
@@ -59,7 +62,9 @@ pub fn set_group_gauges(
     }
     gauge!(GROUP_STATE_CHANGE, "group" => label()).set(report.since_ms as f64 / 1e3);
     let series = changing_series(observed, report, names);
-    series.iter().for_each(|(series, value)| series.set(as_gauge(*value)));
+    series
+        .iter()
+        .for_each(|(series, value)| series.set(as_gauge(*value)));
     series.into_keys().collect()
 }
 
@@ -91,27 +96,51 @@ fn changing_series(
     let evaluation = &report.evaluation;
     let mut all = BTreeMap::new();
     let group = || ("group", observed.label.to_string());
-    let agent =
-        |id: &AgentId, name: &Name| vec![group(), ("agent", name.to_string()), ("id", id.to_string())];
+    let agent = |id: &AgentId, name: &Name| {
+        vec![group(), ("agent", name.to_string()), ("id", id.to_string())]
+    };
     let condition = |name, mut labels: Vec<(&'static str, String)>, kind: ConditionKind| {
         labels.push(("condition", kind.code().to_owned()));
         labels.push(("severity", kind.severity().into_str().to_owned()));
         (GaugeSeries { name, labels }, true)
     };
-    all.extend(evaluation.conditions.iter().map(|one| condition(GROUP_CONDITION, vec![group()], one.kind)));
+    all.extend(
+        evaluation
+            .conditions
+            .iter()
+            .map(|one| condition(GROUP_CONDITION, vec![group()], one.kind)),
+    );
     for (resource, conditions) in &evaluation.resources {
         let labels = || vec![group(), ("resource", resource.to_string())];
-        all.extend(conditions.iter().map(|one| condition(RESOURCE_CONDITION, labels(), one.kind)));
+        all.extend(
+            conditions
+                .iter()
+                .map(|one| condition(RESOURCE_CONDITION, labels(), one.kind)),
+        );
     }
     for (id, name) in evaluation.awaiting_approval.iter().take(MAX_AGENT_SERIES) {
-        all.extend([condition(AGENT_CONDITION, agent(id, name), ConditionKind::AwaitingApproval)]);
+        all.extend([condition(
+            AGENT_CONDITION,
+            agent(id, name),
+            ConditionKind::AwaitingApproval,
+        )]);
     }
-    let enrolled = names.iter().filter_map(|(id, name)| Some((id, name, evaluation.members.get(id)?)));
+    let enrolled = names
+        .iter()
+        .filter_map(|(id, name)| Some((id, name, evaluation.members.get(id)?)));
     for (id, name, member) in enrolled.take(MAX_AGENT_SERIES) {
-        all.extend(member.conditions.iter().map(|one| condition(AGENT_CONDITION, agent(id, name), one.kind)));
+        all.extend(
+            member
+                .conditions
+                .iter()
+                .map(|one| condition(AGENT_CONDITION, agent(id, name), one.kind)),
+        );
         if member.status.is_serving() || member.status == MemberStatus::NoResponse {
             all.insert(
-                GaugeSeries { name: AGENT_SERVING, labels: agent(id, name) },
+                GaugeSeries {
+                    name: AGENT_SERVING,
+                    labels: agent(id, name),
+                },
                 member.status.is_serving(),
             );
         }
@@ -164,9 +193,21 @@ mod tests {
         }
         let liveness = Liveness::Alive;
         let draining = false;
-        let tunnel = TunnelObservation { slot: 0, since: Instant::now(), liveness, rtt: None, draining };
+        let tunnel = TunnelObservation {
+            slot: 0,
+            since: Instant::now(),
+            liveness,
+            rtt: None,
+            draining,
+        };
         let members = [(1, vec![tunnel]), (2, Vec::new())].map(|(number, tunnels)| {
-            (test_agent_id(number), AgentObservation { tunnels, ..Default::default() })
+            (
+                test_agent_id(number),
+                AgentObservation {
+                    tunnels,
+                    ..Default::default()
+                },
+            )
         });
         let observed = GroupObservation {
             group: test_group_id(),
@@ -175,24 +216,42 @@ mod tests {
             members: members.into(),
         };
         let evaluation = evaluate_group(Some(&observed), &Default::default());
-        let report = GroupHealthReport { evaluation, since_ms: 0, members_since_ms: BTreeMap::new() };
+        let report = GroupHealthReport {
+            evaluation,
+            since_ms: 0,
+            members_since_ms: BTreeMap::new(),
+        };
         // The group knows the fourth member, the store does not. All agents have the same name.
         let names = [1, 2, 3, 5].map(|number| (test_agent_id(number), name("site")));
-        let serving = |observed: &GroupObservation, report: &GroupHealthReport, names: &BTreeMap<_, _>| {
-            let all = changing_series(observed, report, names).into_iter();
-            let serving = all.filter(|(series, _)| series.name == AGENT_SERVING);
-            serving.map(|(series, value)| (series.labels[2].1.clone(), value)).collect::<BTreeMap<_, _>>()
-        };
+        let serving =
+            |observed: &GroupObservation, report: &GroupHealthReport, names: &BTreeMap<_, _>| {
+                let all = changing_series(observed, report, names).into_iter();
+                let serving = all.filter(|(series, _)| series.name == AGENT_SERVING);
+                serving
+                    .map(|(series, value)| (series.labels[2].1.clone(), value))
+                    .collect::<BTreeMap<_, _>>()
+            };
         assert_eq!(
             serving(&observed, &report, &names.into()),
-            BTreeMap::from([(test_agent_id(1).to_string(), true), (test_agent_id(2).to_string(), false)])
+            BTreeMap::from([
+                (test_agent_id(1).to_string(), true),
+                (test_agent_id(2).to_string(), false)
+            ])
         );
-        let many: BTreeMap<_, _> =
-            (10..).map(|number| (test_agent_id(number), name(&format!("a{number}")))).take(1_000).collect();
+        let many: BTreeMap<_, _> = (10..)
+            .map(|number| (test_agent_id(number), name(&format!("a{number}"))))
+            .take(1_000)
+            .collect();
         let mut observed = observed;
-        observed.view = Some(group_at(10, &(10..1_010).collect::<Vec<_>>(), &[]).table().into());
-        let report =
-            GroupHealthReport { evaluation: evaluate_group(Some(&observed), &Default::default()), ..report };
+        observed.view = Some(
+            group_at(10, &(10..1_010).collect::<Vec<_>>(), &[])
+                .table()
+                .into(),
+        );
+        let report = GroupHealthReport {
+            evaluation: evaluate_group(Some(&observed), &Default::default()),
+            ..report
+        };
         assert_eq!(serving(&observed, &report, &many).len(), MAX_AGENT_SERIES);
     }
 }

@@ -54,7 +54,9 @@ pub use reservation::{PortBinder, PortPolicy, Reservation};
 pub enum IngressError {
     #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
     InvalidAddress { text: String },
-    #[error("{address} is already in use; choose another address, or use port 0 to pick a free port")]
+    #[error(
+        "{address} is already in use; choose another address, or use port 0 to pick a free port"
+    )]
     InUse { address: SocketAddr },
     #[error(
         "{address} is already used by resource `{resource}` in this group; choose another address, or use \
@@ -84,7 +86,9 @@ pub enum IngressError {
     TypeChanged { address: SocketAddr, resource: Name },
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file")]
+    #[error(
+        "no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file"
+    )]
     NoFreePort { low: u16, high: u16 },
     #[error(
         "port quota reached: this group or its customer already holds {held} ports, including quarantined \
@@ -176,7 +180,12 @@ impl Ingress {
         dispatcher: Dispatcher,
         stop: CancellationToken,
     ) -> Self {
-        let IngressConfig { host, ports: range, dead_peer_timeout, .. } = *config;
+        let IngressConfig {
+            host,
+            ports: range,
+            dead_peer_timeout,
+            ..
+        } = *config;
         let inner = IngressInner {
             listeners: Mutex::default(),
             reserved: Mutex::default(),
@@ -193,7 +202,9 @@ impl Ingress {
             tasks: TaskTracker::new(),
             stop,
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Sets the handler for callers that log in at the gateway. Only the first call has an effect.
@@ -204,7 +215,16 @@ impl Ingress {
 
     /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        Some(self.inner.listeners.lock().get(&ResourceKey { group, resource: resource.clone() })?.address)
+        Some(
+            self.inner
+                .listeners
+                .lock()
+                .get(&ResourceKey {
+                    group,
+                    resource: resource.clone(),
+                })?
+                .address,
+        )
     }
 
     /// Returns what a listen address in a config means on this gateway.
@@ -225,20 +245,38 @@ impl Ingress {
 }
 
 impl IngressInner {
-    fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: Listener, stop: CancellationToken) {
-        let entry =
-            self.listeners.lock().get(&key).map(|entry| (entry.accepting.subscribe(), entry.protocol));
+    fn spawn_accept_loop(
+        self: Arc<Self>,
+        key: ResourceKey,
+        listener: Listener,
+        stop: CancellationToken,
+    ) {
+        let entry = self
+            .listeners
+            .lock()
+            .get(&key)
+            .map(|entry| (entry.accepting.subscribe(), entry.protocol));
         // The listener may have been closed meanwhile.
-        let Some((open, protocol)) = entry else { return };
+        let Some((open, protocol)) = entry else {
+            return;
+        };
         self.set_port_error(&key, None);
         let ResourceKey { group, resource } = key.clone();
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
-        let listen = listener.local_addr().map_or(IpAddr::from([0; 4]), |address| address.ip());
-        let port = Port { key: key.clone(), entry: EntryPoint::of_port(listen), protocol, lease: None };
+        let listen = listener
+            .local_addr()
+            .map_or(IpAddr::from([0; 4]), |address| address.ip());
+        let port = Port {
+            key: key.clone(),
+            entry: EntryPoint::of_port(listen),
+            protocol,
+            lease: None,
+        };
         let inner = self.clone();
         self.tasks.spawn(async move {
-            let mut meters = SessionMeters::for_group(inner.registry.directory().group_label(group));
+            let mut meters =
+                SessionMeters::for_group(inner.registry.directory().group_label(group));
             let on_accept = |socket, from: SocketAddr| {
                 let label = inner.registry.directory().group_label(group);
                 if label != meters.label {
@@ -248,7 +286,8 @@ impl IngressInner {
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
-            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone()).await;
+            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone())
+                .await;
             // The socket is closed now.
             drop(open);
         });
@@ -263,7 +302,11 @@ impl IngressInner {
         port: Port,
         meters: Arc<SessionMeters>,
     ) {
-        let Some(callers) = self.logins.get().filter(|callers| !callers.trusted_proxies().is_empty()) else {
+        let Some(callers) = self
+            .logins
+            .get()
+            .filter(|callers| !callers.trusted_proxies().is_empty())
+        else {
             return self.dispatch_caller(socket, from, port, meters);
         };
         let ticket = callers.admit_unauthenticated(from);
@@ -271,14 +314,26 @@ impl IngressInner {
         let inner = self.clone();
         self.tasks.spawn(async move {
             let trusted = callers.trusted_proxies();
-            let silence = if trusted.contains(from.ip()) { TRUSTED_SILENCE } else { UNTRUSTED_SILENCE };
-            if let Some(client) = read_client_address(&mut socket, from, trusted, silence, ticket).await {
+            let silence = if trusted.contains(from.ip()) {
+                TRUSTED_SILENCE
+            } else {
+                UNTRUSTED_SILENCE
+            };
+            if let Some(client) =
+                read_client_address(&mut socket, from, trusted, silence, ticket).await
+            {
                 inner.dispatch_caller(socket, client, port, meters);
             }
         });
     }
 
-    fn dispatch_caller(&self, socket: TcpStream, from: SocketAddr, port: Port, meters: Arc<SessionMeters>) {
+    fn dispatch_caller(
+        &self,
+        socket: TcpStream,
+        from: SocketAddr,
+        port: Port,
+        meters: Arc<SessionMeters>,
+    ) {
         let access = self.dispatcher.port_access(&port, from);
         let Some(callers) = self.logins.get() else {
             return self.dispatcher.spawn_tcp_session(socket, access, meters);
@@ -289,9 +344,10 @@ impl IngressInner {
         match (port.protocol, access.check()) {
             (None, Ok(())) => self.dispatcher.spawn_tcp_session(socket, access, meters),
             (None, Err(denial)) => callers.deny(socket, access, denial, meters),
-            (Some(_), Err(denial @ (Denial::SourceNotAllowed | Denial::SourceNotAllowedForCaller)))
-                if !is_http_proxy =>
-            {
+            (
+                Some(_),
+                Err(denial @ (Denial::SourceNotAllowed | Denial::SourceNotAllowedForCaller)),
+            ) if !is_http_proxy => {
                 callers.deny(socket, access, denial, meters);
             }
             // These clients authenticate first, and learn of any other denial in their own protocol.
@@ -313,9 +369,19 @@ impl IngressInner {
         let errors = self.port_errors.lock().clone();
         let mut published = PortErrors::new();
         for (key, error) in errors {
-            match self.registry.routing_table(key.group).resources.get(&key.resource) {
+            match self
+                .registry
+                .routing_table(key.group)
+                .resources
+                .get(&key.resource)
+            {
                 Some(known) if known.resource.is_port_closed() => {}
-                Some(_) => _ = published.entry(key.group).or_default().insert(key.resource, error),
+                Some(_) => {
+                    _ = published
+                        .entry(key.group)
+                        .or_default()
+                        .insert(key.resource, error)
+                }
                 None => self.set_port_error(&key, None),
             }
         }

@@ -117,7 +117,9 @@ pub struct MainListener {
 
 impl fmt::Debug for MainListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MainListener").field("limits", &self.limits).finish_non_exhaustive()
+        f.debug_struct("MainListener")
+            .field("limits", &self.limits)
+            .finish_non_exhaustive()
     }
 }
 
@@ -140,7 +142,11 @@ impl MainPortClient {
     fn new(certificates: Option<&[CertificateDer<'static>]>, address: SocketAddr) -> Self {
         let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
         Self {
-            info: ClientInfo { address, auth_state: Default::default(), identity },
+            info: ClientInfo {
+                address,
+                auth_state: Default::default(),
+                identity,
+            },
             gateway: GatewayIdentity::from_chain(certificates),
             certificate: certificates.and_then(<[_]>::first).cloned(),
             has_sent_request: AtomicBool::new(false),
@@ -182,9 +188,19 @@ impl MainListener {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
         let on_accept = |socket: TcpStream, from| {
-            tasks.spawn(self.clone().serve_accepted(socket, from, self.callers.admit_unauthenticated(from)));
+            tasks.spawn(self.clone().serve_accepted(
+                socket,
+                from,
+                self.callers.admit_unauthenticated(from),
+            ));
         };
-        accept::accept_loop(&listener, on_accept, Some(self.callers.unauthenticated_pool()), &stop).await;
+        accept::accept_loop(
+            &listener,
+            on_accept,
+            Some(self.callers.unauthenticated_pool()),
+            &stop,
+        )
+        .await;
         drop(listener);
         tasks.close();
         tasks.wait().await;
@@ -200,19 +216,28 @@ impl MainListener {
         let trusted = self.callers.trusted_proxies();
         if trusted.contains(from.ip()) {
             let reading = read_client_address(&mut socket, from, trusted, HEADER_TIMEOUT, ticket);
-            let Some(client) = self.stop.run_until_cancelled(reading).await.flatten() else { return };
+            let Some(client) = self.stop.run_until_cancelled(reading).await.flatten() else {
+                return;
+            };
             from = client;
             ticket = self.callers.admit_unauthenticated(client);
         }
         self.serve_connection(socket, from, ticket).await;
     }
 
-    async fn serve_connection(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
+    async fn serve_connection(
+        self: Arc<Self>,
+        socket: TcpStream,
+        from: SocketAddr,
+        mut ticket: Ticket,
+    ) {
         let handshake = Box::pin(self.detect_and_handshake(socket, from));
         let stream = match self.limit_handshake(handshake, from, &mut ticket).await {
             Some(AcceptedConnection::Tls(stream)) => *stream,
             Some(AcceptedConnection::Login(socket, protocol)) => {
-                return self.callers.serve_detected_login(socket, from, protocol, ticket);
+                return self
+                    .callers
+                    .serve_detected_login(socket, from, protocol, ticket);
             }
             Some(AcceptedConnection::Sni(stream, route)) => {
                 return self.callers.serve_sni(*stream, from, route, ticket);
@@ -220,7 +245,9 @@ impl MainListener {
             None => return,
         };
         let client = Arc::new(MainPortClient::new(stream.peer_certificates(), from));
-        self.clone().serve_http(stream, client.clone(), ticket).await;
+        self.clone()
+            .serve_http(stream, client.clone(), ticket)
+            .await;
         let accepted = client.accepted_websocket.lock().take();
         if let Some((upgrade, from)) = accepted {
             Box::pin(self.serve_websocket(upgrade, from)).await;
@@ -265,13 +292,14 @@ impl MainListener {
             return Ok(AcceptedConnection::Login(socket, protocol));
         }
         let mut route = None;
-        let select_config = |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
-            Some((resource, tls)) => {
-                route = Some(resource);
-                tls
-            }
-            None => self.tls.clone(),
-        };
+        let select_config =
+            |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
+                Some((resource, tls)) => {
+                    route = Some(resource);
+                    tls
+                }
+                None => self.tls.clone(),
+            };
         let stream = Box::new(TlsStream::accept_with_selector(select_config, socket).await?);
         Ok(match route {
             Some(route) => AcceptedConnection::Sni(stream, route),
@@ -279,7 +307,12 @@ impl MainListener {
         })
     }
 
-    async fn serve_http(self: Arc<Self>, stream: TlsStream, client: Arc<MainPortClient>, ticket: Ticket) {
+    async fn serve_http(
+        self: Arc<Self>,
+        stream: TlsStream,
+        client: Arc<MainPortClient>,
+        ticket: Ticket,
+    ) {
         let is_h2 = stream.alpn_protocol() == Some(b"h2");
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
@@ -294,7 +327,11 @@ impl MainListener {
             .keep_alive_timeout(REQUEST_HEADER_TIMEOUT)
             .max_header_list_size(MAX_HEADER_BYTES as u32)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
-        let builder = if is_h2 { builder.http2_only() } else { builder.http1_only() };
+        let builder = if is_h2 {
+            builder.http2_only()
+        } else {
+            builder.http1_only()
+        };
         let server = self.clone();
         let service_client = client.clone();
         let service = service_fn(move |request| {
@@ -303,7 +340,8 @@ impl MainListener {
             let client = service_client.clone();
             async move { Ok::<_, Infallible>(server.route_request(request, &client).await) }
         });
-        let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let mut connection =
+            pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let mut ticket = Some(ticket);
         let ended = tokio::select! {
             ended = connection.as_mut() => Some(ended),
@@ -328,7 +366,10 @@ impl MainListener {
             }
         };
         if let Err(error) = ended {
-            if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
+            if error
+                .downcast_ref()
+                .is_some_and(hyper::Error::is_parse_too_large)
+            {
                 record_rejection(RejectionReason::HeadersTooLarge, &client);
             }
             trace!(remote_addr = %client.info.address, error = &*error, "connection closed with an error");
@@ -356,17 +397,29 @@ impl MainListener {
         // A client whose SNI named a resource that it may not use must not get the gateway's own pages
         // instead.
         let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
-        (!is_gateway_path || !names_host).then(|| text_response(StatusCode::NOT_FOUND, "not found\n"))
+        (!is_gateway_path || !names_host)
+            .then(|| text_response(StatusCode::NOT_FOUND, "not found\n"))
     }
 
-    async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
+    async fn route_request(
+        &self,
+        mut request: Request<Incoming>,
+        client: &MainPortClient,
+    ) -> Response<Body> {
         let address = match client.is_in_websocket {
             // The client itself wrote any `X-Forwarded-For` here.
             true => client.info.address,
-            false => request_address(self.callers.trusted_proxies(), client.info.address, request.headers()),
+            false => request_address(
+                self.callers.trusted_proxies(),
+                client.info.address,
+                request.headers(),
+            ),
         };
         let path = request.uri().path();
-        let info = ClientInfo { address, ..client.info.clone() };
+        let info = ClientInfo {
+            address,
+            ..client.info.clone()
+        };
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
@@ -402,13 +455,17 @@ impl MainListener {
 
 /// Returns whether the path belongs to enrollment, the admin API or the console.
 fn is_gateway_path(path: &str) -> bool {
-    let is_within =
-        |root: &&str| path.strip_prefix(*root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let is_within = |root: &&str| {
+        path.strip_prefix(*root)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
     path == "/" || is_grpc_path(path) || WEB_PATH_ROOTS.iter().any(is_within)
 }
 
 fn is_grpc_path(path: &str) -> bool {
-    GRPC_PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
+    GRPC_PATH_PREFIXES
+        .iter()
+        .any(|prefix| path.starts_with(prefix))
 }
 
 /// The kind of connection, as determined by its first bytes.
@@ -433,7 +490,10 @@ fn text_response(status: StatusCode, text: &'static str) -> Response<Body> {
 
 /// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason header.
 fn is_size_rejection(response: &Response<Body>) -> bool {
-    let status = response.headers().get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
+    let status = response
+        .headers()
+        .get("grpc-status")
+        .map(|code| Code::from_bytes(code.as_bytes()));
     status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON_HEADER)
 }
 
@@ -460,9 +520,15 @@ async fn enforce_connection_limits(
         () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
         reason = deadline => return reason,
     };
-    let share = tenant.map(|tenant| connection_permits.by_tenant.try_acquire(tenant)).transpose();
-    let Ok(_share) = share else { return DisconnectReason::ConnectionLimit };
-    let Ok(_permit) = connection_permits.all.try_acquire() else { return DisconnectReason::ConnectionLimit };
+    let share = tenant
+        .map(|tenant| connection_permits.by_tenant.try_acquire(tenant))
+        .transpose();
+    let Ok(_share) = share else {
+        return DisconnectReason::ConnectionLimit;
+    };
+    let Ok(_permit) = connection_permits.all.try_acquire() else {
+        return DisconnectReason::ConnectionLimit;
+    };
     *ticket = None;
     std::future::pending().await
 }
@@ -483,7 +549,10 @@ struct ConnectionPermits {
 
 impl ConnectionPermits {
     fn new(limit: usize) -> Self {
-        Self { all: Semaphore::new(limit), by_tenant: KeyedLimiter::fair_share(limit, 1) }
+        Self {
+            all: Semaphore::new(limit),
+            by_tenant: KeyedLimiter::fair_share(limit, 1),
+        }
     }
 }
 
@@ -535,9 +604,12 @@ mod tests {
         client: MainPortClient,
     ) -> Option<DisconnectReason> {
         let mut ticket = Some(pool.admit(client.info.address.ip()));
-        timeout(Duration::from_secs(600), enforce_connection_limits(&mut ticket, connection_permits, &client))
-            .await
-            .ok()
+        timeout(
+            Duration::from_secs(600),
+            enforce_connection_limits(&mut ticket, connection_permits, &client),
+        )
+        .await
+        .ok()
     }
 
     #[tokio::test(start_paused = true)]
@@ -555,7 +627,10 @@ mod tests {
             Some(DisconnectReason::AuthenticationTimeout)
         );
         assert_eq!(started.elapsed().as_secs(), 20);
-        assert_eq!(disconnect_reason(&pool, &connection_permits, authenticated_client()).await, None);
+        assert_eq!(
+            disconnect_reason(&pool, &connection_permits, authenticated_client()).await,
+            None
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -114,8 +114,18 @@ pub const CATALOG: &[MetricInfo] = &[
         &[],
         "Number of resource listeners that are refusing connections because no agent can reach the target.",
     ),
-    metric(TUNNELS, Gauge, &["group"], "Number of tunnels to this gateway that are connected and verified."),
-    metric(AGENTS, Gauge, &["group", "status"], "Number of agents known to this gateway, by status."),
+    metric(
+        TUNNELS,
+        Gauge,
+        &["group"],
+        "Number of tunnels to this gateway that are connected and verified.",
+    ),
+    metric(
+        AGENTS,
+        Gauge,
+        &["group", "status"],
+        "Number of agents known to this gateway, by status.",
+    ),
     metric(
         AGENT_SERVING,
         Gauge,
@@ -218,8 +228,18 @@ pub const CATALOG: &[MetricInfo] = &[
         &["event", "reason"],
         "Number of steps taken to let one agent continue a group without quorum, by event (issued or started).",
     ),
-    metric(PEERS, Gauge, &[], "Number of peer gateways available for session forwarding."),
-    metric(RELAY_STREAMS, Gauge, &[], "Number of connections between agents that this gateway is relaying."),
+    metric(
+        PEERS,
+        Gauge,
+        &[],
+        "Number of peer gateways available for session forwarding.",
+    ),
+    metric(
+        RELAY_STREAMS,
+        Gauge,
+        &[],
+        "Number of connections between agents that this gateway is relaying.",
+    ),
     metric(
         RELAY_REQUESTS_TOTAL,
         Counter,
@@ -329,7 +349,9 @@ impl RejectionReason {
         match self {
             Self::HandshakeEvicted => "handshake_evicted",
             Self::HandshakeTimeout => "handshake_timeout",
-            Self::HandshakeFailed(reason) | Self::Identity(reason) | Self::NotAdmitted(reason) => reason,
+            Self::HandshakeFailed(reason) | Self::Identity(reason) | Self::NotAdmitted(reason) => {
+                reason
+            }
             Self::RequestTimeout => "request_timeout",
             Self::Unauthenticated => "unauthenticated",
             Self::ConnectionLimit => "connection_limit",
@@ -375,7 +397,8 @@ pub(crate) fn count_access_log_entries(result: LineResult, lines: u64) {
 
 /// Counts a request to the enrollment API. `result` is `ok` or the rejection reason.
 pub fn count_enrollment_request(method: &'static str, result: &str) {
-    counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => method, "result" => result.to_owned()).increment(1);
+    counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => method, "result" => result.to_owned())
+        .increment(1);
 }
 
 /// Counts a step in the life of an epoch grant.
@@ -452,7 +475,9 @@ pub fn set_certificate_expiry(name: &'static str, not_after: SystemTime) {
 
 /// Records whether a version of the setup file was applied. `None` removes the series of an older version.
 pub fn set_setup_file_applied(document: &str, is_applied: Option<bool>) {
-    let sha256 = hash_secret(document).map(|byte| format!("{byte:02x}")).concat();
+    let sha256 = hash_secret(document)
+        .map(|byte| format!("{byte:02x}"))
+        .concat();
     let value = is_applied.map_or(f64::NAN, |is_applied| f64::from(u8::from(is_applied)));
     gauge!(SETUP_FILE_APPLIED, "sha256" => sha256).set(value);
 }
@@ -463,7 +488,12 @@ const fn metric(
     labels: &'static [&'static str],
     help: &'static str,
 ) -> MetricInfo {
-    MetricInfo { name, kind, labels, help }
+    MetricInfo {
+        name,
+        kind,
+        labels,
+        help,
+    }
 }
 
 /// Counts a config that was restored to `target`: `group` or `store`.

@@ -72,7 +72,9 @@ struct RelayRequest {
 /// Why the gateway did not connect two agents. The source logs the message.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 enum RelayRejection {
-    #[error("{APPROVAL_REQUIRED}: an admin must approve this agent before it can use the gateway's relay")]
+    #[error(
+        "{APPROVAL_REQUIRED}: an admin must approve this agent before it can use the gateway's relay"
+    )]
     ApprovalRequired,
     #[error("the peer has not been admitted to the gateway's relay")]
     PeerNotAdmitted,
@@ -100,7 +102,13 @@ impl PeerRelay {
         gauge!(RELAY_STREAMS).increment(0.0);
         counter!(RELAY_REQUESTS_TOTAL, "result" => "ok").increment(0);
         let tenant_limiter = KeyedLimiter::fair_share(MAX_STREAMS, 1);
-        Self { registry, store, gateways, tenant_limiter, agent_limiter: KeyedLimiter::default() }
+        Self {
+            registry,
+            store,
+            gateways,
+            tenant_limiter,
+            agent_limiter: KeyedLimiter::default(),
+        }
     }
 
     /// Keeps one offer open on `tunnel`, and serves the agent's requests. Never returns. The caller drops
@@ -116,17 +124,28 @@ impl PeerRelay {
                 sleep(OFFER_RETRY_INTERVAL).await;
                 continue;
             };
-            let request = RelayRequest { group, source, peer, source_admitted: false, peer_admitted: false };
+            let request = RelayRequest {
+                group,
+                source,
+                peer,
+                source_admitted: false,
+                peer_admitted: false,
+            };
             let relaying = self.clone();
             // Check admission in this task, so that a tunnel has one store lookup in progress at a time.
             match relaying.admit(request).await {
-                Ok(request) => {
-                    drop(tokio::spawn(async move { relaying.connect_and_copy(request, stream).await }))
-                }
+                Ok(request) => drop(tokio::spawn(async move {
+                    relaying.connect_and_copy(request, stream).await
+                })),
                 Err(rejection) => reject_offer(&stream, &request, &rejection),
             }
             let is_member = self.registry.get_or_create_group(group).is_member(source);
-            sleep(if is_member { MEMBER_REQUEST_INTERVAL } else { NON_MEMBER_REQUEST_INTERVAL }).await;
+            sleep(if is_member {
+                MEMBER_REQUEST_INTERVAL
+            } else {
+                NON_MEMBER_REQUEST_INTERVAL
+            })
+            .await;
         }
     }
 
@@ -136,8 +155,11 @@ impl PeerRelay {
             return incoming.reject(OpenResult::Unknown, "invalid relay request");
         };
         let connected = async {
-            let tunnel = self.tunnel_to_peer(&request).ok_or(RelayRejection::PeerNotConnected)?;
-            self.connect_local(self.admit(request).await?, &tunnel).await
+            let tunnel = self
+                .tunnel_to_peer(&request)
+                .ok_or(RelayRejection::PeerNotConnected)?;
+            self.connect_local(self.admit(request).await?, &tunnel)
+                .await
         };
         match connected.await {
             Ok((permit, stream)) => copy_until_idle(incoming.accept(), stream, permit).await,
@@ -150,7 +172,12 @@ impl PeerRelay {
 
     /// Adds what this gateway knows about the admission of both ends.
     async fn admit(&self, request: RelayRequest) -> Result<RelayRequest, RelayRejection> {
-        let RelayRequest { group, source, peer, .. } = request;
+        let RelayRequest {
+            group,
+            source,
+            peer,
+            ..
+        } = request;
         Ok(RelayRequest {
             source_admitted: request.source_admitted || self.is_admitted(group, source).await?,
             peer_admitted: request.peer_admitted || self.is_admitted(group, peer).await?,
@@ -163,8 +190,16 @@ impl PeerRelay {
         if self.registry.get_or_create_group(group).is_member(agent) {
             return Ok(true);
         }
-        let record = self.store.agents().get(agent).await.map_err(|_| RelayRejection::Store)?;
-        Ok(record.filter(|record| record.group == group).as_ref().is_some_and(AgentRecord::may_join_by_relay))
+        let record = self
+            .store
+            .agents()
+            .get(agent)
+            .await
+            .map_err(|_| RelayRejection::Store)?;
+        Ok(record
+            .filter(|record| record.group == group)
+            .as_ref()
+            .is_some_and(AgentRecord::may_join_by_relay))
     }
 
     async fn connect_and_copy(&self, request: RelayRequest, source: SessionStream) {
@@ -185,7 +220,10 @@ impl PeerRelay {
     /// Picks one of the peer's tunnels at random, so that a retry can avoid one that has failed silently. The
     /// peer is looked up within the source's group.
     fn tunnel_to_peer(&self, request: &RelayRequest) -> Option<Arc<AgentTunnel>> {
-        let mut tunnels = self.registry.get_or_create_group(request.group).live_tunnels_of(request.peer);
+        let mut tunnels = self
+            .registry
+            .get_or_create_group(request.group)
+            .live_tunnels_of(request.peer);
         tunnels.retain(|tunnel| peer_relay::is_supported(&tunnel.hello));
         tunnels.choose(&mut rand::rng()).cloned()
     }
@@ -197,10 +235,16 @@ impl PeerRelay {
     ) -> Result<(StreamPermit, SessionStream), RelayRejection> {
         request.check(|agent| self.registry.is_revoked(agent))?;
         let permit = self.acquire_permit(&request)?;
-        let open = OpenRequest { deadline: OPEN_TIMEOUT, ..peer_relay::stream(request.source.to_string()) };
+        let open = OpenRequest {
+            deadline: OPEN_TIMEOUT,
+            ..peer_relay::stream(request.source.to_string())
+        };
         // The TLS handshake starts without waiting for the peer's response. A failed open resets the stream.
         let opened = tunnel.handle.open_early(open).await;
-        Ok((permit, opened.map_err(|_| RelayRejection::PeerNotConnected)?.0))
+        Ok((
+            permit,
+            opened.map_err(|_| RelayRejection::PeerNotConnected)?.0,
+        ))
     }
 
     async fn connect_through_gateways(
@@ -210,10 +254,16 @@ impl PeerRelay {
         let permit = self.acquire_permit(&request)?;
         let mut rejection = RelayRejection::PeerNotConnected;
         for gateway in self.gateways.reachable() {
-            let open = OpenRequest { deadline: OPEN_TIMEOUT, ..peer_relay::stream(request.to_string()) };
+            let open = OpenRequest {
+                deadline: OPEN_TIMEOUT,
+                ..peer_relay::stream(request.to_string())
+            };
             match gateway.tunnel.open(open).await {
                 Ok(stream) => return Ok((permit, stream)),
-                Err(OpenError::Rejected { result: OpenResult::Denied, detail }) => {
+                Err(OpenError::Rejected {
+                    result: OpenResult::Denied,
+                    detail,
+                }) => {
                     rejection = RelayRejection::Forwarded(detail);
                 }
                 Err(_) => {}
@@ -223,10 +273,14 @@ impl PeerRelay {
     }
 
     fn acquire_permit(&self, request: &RelayRequest) -> Result<StreamPermit, RelayRejection> {
-        let agent = self.agent_limiter.try_acquire_up_to(request.source, MAX_STREAMS_PER_AGENT);
-        let (Ok(_agent), Ok(_tenant)) =
-            (agent, self.tenant_limiter.try_acquire(self.registry.directory().tenant(request.group)))
-        else {
+        let agent = self
+            .agent_limiter
+            .try_acquire_up_to(request.source, MAX_STREAMS_PER_AGENT);
+        let (Ok(_agent), Ok(_tenant)) = (
+            agent,
+            self.tenant_limiter
+                .try_acquire(self.registry.directory().tenant(request.group)),
+        ) else {
             return Err(RelayRejection::Limit);
         };
         gauge!(RELAY_STREAMS).increment(1.0);
@@ -266,8 +320,17 @@ impl RelayRequest {
 
 impl fmt::Display for RelayRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { group, source, peer, source_admitted, peer_admitted } = self;
-        write!(f, "{group} {source} {peer} {source_admitted} {peer_admitted}")
+        let Self {
+            group,
+            source,
+            peer,
+            source_admitted,
+            peer_admitted,
+        } = self;
+        write!(
+            f,
+            "{group} {source} {peer} {source_admitted} {peer_admitted}"
+        )
     }
 }
 
@@ -275,7 +338,9 @@ impl RelayRejection {
     fn metric_label(&self) -> &'static str {
         match self {
             Self::ApprovalRequired => "approval_required",
-            Self::Forwarded(message) if message.starts_with(APPROVAL_REQUIRED) => "approval_required",
+            Self::Forwarded(message) if message.starts_with(APPROVAL_REQUIRED) => {
+                "approval_required"
+            }
             Self::PeerNotAdmitted => "peer_not_admitted",
             Self::PeerNotConnected => "peer_not_connected",
             Self::Limit => "limit",
@@ -293,7 +358,12 @@ async fn wait_for_request(tunnel: &AgentTunnel) -> Option<(SessionStream, AgentI
 }
 
 fn reject_offer(offer: &SessionStream, request: &RelayRequest, rejection: &RelayRejection) {
-    let RelayRequest { group, source, peer, .. } = request;
+    let RelayRequest {
+        group,
+        source,
+        peer,
+        ..
+    } = request;
     let reason = rejection.metric_label();
     counter!(RELAY_REQUESTS_TOTAL, "result" => reason).increment(1);
     if *rejection == RelayRejection::PeerNotConnected {
@@ -327,7 +397,13 @@ mod tests {
 
     fn request(source_admitted: bool, peer_admitted: bool) -> RelayRequest {
         let [source, peer] = [1, 2].map(AgentId::from_random);
-        RelayRequest { group: GroupId::from_random(1), source, peer, source_admitted, peer_admitted }
+        RelayRequest {
+            group: GroupId::from_random(1),
+            source,
+            peer,
+            source_admitted,
+            peer_admitted,
+        }
     }
 
     #[test]
@@ -335,15 +411,42 @@ mod tests {
         let both = request(true, true);
         let table = [
             (both, None, Ok(())),
-            (request(false, true), None, Err(RelayRejection::ApprovalRequired)),
-            (request(true, false), None, Err(RelayRejection::PeerNotAdmitted)),
-            (request(false, false), None, Err(RelayRejection::PeerNotAdmitted)),
-            (both, Some(both.source), Err(RelayRejection::ApprovalRequired)),
+            (
+                request(false, true),
+                None,
+                Err(RelayRejection::ApprovalRequired),
+            ),
+            (
+                request(true, false),
+                None,
+                Err(RelayRejection::PeerNotAdmitted),
+            ),
+            (
+                request(false, false),
+                None,
+                Err(RelayRejection::PeerNotAdmitted),
+            ),
+            (
+                both,
+                Some(both.source),
+                Err(RelayRejection::ApprovalRequired),
+            ),
             (both, Some(both.peer), Err(RelayRejection::PeerNotAdmitted)),
-            (RelayRequest { peer: both.source, ..both }, None, Err(RelayRejection::PeerNotAdmitted)),
+            (
+                RelayRequest {
+                    peer: both.source,
+                    ..both
+                },
+                None,
+                Err(RelayRejection::PeerNotAdmitted),
+            ),
         ];
         for (request, revoked, expected) in table {
-            assert_eq!(request.check(|agent| Some(agent) == revoked), expected, "{request}");
+            assert_eq!(
+                request.check(|agent| Some(agent) == revoked),
+                expected,
+                "{request}"
+            );
         }
     }
 

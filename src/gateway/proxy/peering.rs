@@ -131,7 +131,11 @@ pub(crate) struct PeerLimits {
 
 impl Default for PeerLimits {
     fn default() -> Self {
-        let Config { max_sessions, max_pending_opens, .. } = Config::default();
+        let Config {
+            max_sessions,
+            max_pending_opens,
+            ..
+        } = Config::default();
         Self {
             opens: KeyedLimiter::fair_share(max_pending_opens, 1),
             sessions: KeyedLimiter::fair_share(max_sessions, 1),
@@ -169,7 +173,11 @@ impl PeerGateways {
             .iter()
             .filter(|(_, (_, tunnel))| is_usable(tunnel))
             .map(|(gateway, (_, tunnel))| (*gateway, tunnel.clone()))
-            .map(|(gateway, tunnel)| PeerGateway { gateway, tunnel, limits: self.limits_for(gateway) })
+            .map(|(gateway, tunnel)| PeerGateway {
+                gateway,
+                tunnel,
+                limits: self.limits_for(gateway),
+            })
             .collect()
     }
 
@@ -201,7 +209,11 @@ impl PeerGateways {
 
     /// Returns the public URLs of the peers that the store lists as alive, or `None` if they are not known yet.
     pub fn public_urls(&self) -> Option<BTreeSet<String>> {
-        if self.is_standalone() { Some(BTreeSet::new()) } else { self.inner.public_urls.read().clone() }
+        if self.is_standalone() {
+            Some(BTreeSet::new())
+        } else {
+            self.inner.public_urls.read().clone()
+        }
     }
 
     /// Returns the peers that last reported having agents, whether or not this gateway can reach them.
@@ -245,7 +257,10 @@ impl PeerGateways {
 
     fn remove_tunnel(&self, gateway: GatewayId, number: u64) {
         let mut tunnels = self.inner.tunnels.write();
-        if tunnels.get(&gateway).is_some_and(|(newest, _)| *newest == number) {
+        if tunnels
+            .get(&gateway)
+            .is_some_and(|(newest, _)| *newest == number)
+        {
             tunnels.remove(&gateway);
         }
         metrics::set_connected_peers(tunnels.len());
@@ -253,14 +268,22 @@ impl PeerGateways {
 
     /// Drops the limiters of all gateways that are not in the given set. Outstanding permits stay valid.
     pub(crate) fn prune_peer_limits(&self, of: &BTreeSet<GatewayId>) {
-        self.inner.limits.write().retain(|gateway, _| of.contains(gateway));
+        self.inner
+            .limits
+            .write()
+            .retain(|gateway, _| of.contains(gateway));
     }
 
     fn limits_for(&self, gateway: GatewayId) -> PeerLimits {
         if let Some(limits) = self.inner.limits.read().get(&gateway) {
             return limits.clone();
         }
-        self.inner.limits.write().entry(gateway).or_default().clone()
+        self.inner
+            .limits
+            .write()
+            .entry(gateway)
+            .or_default()
+            .clone()
     }
 
     /// Waits for a permit to send a request to all peers at once.
@@ -270,7 +293,13 @@ impl PeerGateways {
 
     fn tunnels(&self) -> Vec<TunnelHandle> {
         let mut tunnels = self.inner.lingering.read().clone();
-        tunnels.extend(self.inner.tunnels.read().values().map(|(_, tunnel)| tunnel.clone()));
+        tunnels.extend(
+            self.inner
+                .tunnels
+                .read()
+                .values()
+                .map(|(_, tunnel)| tunnel.clone()),
+        );
         tunnels
     }
 
@@ -285,8 +314,14 @@ impl PeerGateways {
     pub async fn find_successor(&self) -> bool {
         self.inner.is_shutting_down.store(true, SeqCst);
         let requests = self.available().into_iter().map(|peer| async move {
-            let request = OpenRequest { name: TAKE_OVER.to_owned(), ..OpenRequest::control() };
-            matches!(timeout(TAKE_OVER_TIMEOUT, peer.tunnel.open(request)).await, Ok(Ok(_)))
+            let request = OpenRequest {
+                name: TAKE_OVER.to_owned(),
+                ..OpenRequest::control()
+            };
+            matches!(
+                timeout(TAKE_OVER_TIMEOUT, peer.tunnel.open(request)).await,
+                Ok(Ok(_))
+            )
         });
         join_all(requests).await.contains(&true)
     }

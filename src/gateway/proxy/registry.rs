@@ -68,7 +68,9 @@ pub(crate) use locks::GroupLocks;
 pub use quotas::QuotaTable;
 pub use remote_agents::{RemoteAgent, RemoteAgents, TargetReport, describe_local_agents};
 pub(crate) use report_budget::{ReportBudget, ReservedBytes};
-pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
+pub(crate) use routing::{
+    AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult,
+};
 pub use routing_table::{RoutedMember, RoutedResource, RoutingTable};
 pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
 pub(crate) use tunnel::AgentTunnel;
@@ -104,7 +106,12 @@ struct RegistryInner {
 impl Registry {
     /// Creates the empty registry of the gateway process `generation`.
     pub fn new(generation: Generation) -> Self {
-        Self { inner: Arc::new(RegistryInner { generation, ..RegistryInner::default() }) }
+        Self {
+            inner: Arc::new(RegistryInner {
+                generation,
+                ..RegistryInner::default()
+            }),
+        }
     }
 
     pub fn generation(&self) -> Generation {
@@ -149,7 +156,10 @@ impl Registry {
 
     /// Returns the Ed25519 public key that verifies what gateways sign.
     pub(crate) fn signer_public_key(&self) -> Option<[u8; 32]> {
-        self.inner.signer.get().map(|key| *key.verifier().public_key())
+        self.inner
+            .signer
+            .get()
+            .map(|key| *key.verifier().public_key())
     }
 
     /// Returns the group as this gateway sees it, or `None` if none of its agents has connected since
@@ -173,9 +183,12 @@ impl Registry {
     /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If the reason
     /// is [`CloseReason::Revoked`], the agent is rejected from then on.
     pub fn disconnect_agent(&self, group: GroupId, agent: AgentId, reason: CloseReason) -> usize {
-        let newly_revoked = reason == CloseReason::Revoked && self.inner.revoked.write().insert(agent);
+        let newly_revoked =
+            reason == CloseReason::Revoked && self.inner.revoked.write().insert(agent);
         // An unknown group has no tunnels.
-        let Some(group) = self.get_group(group) else { return 0 };
+        let Some(group) = self.get_group(group) else {
+            return 0;
+        };
         if newly_revoked {
             group.count_revocation();
         }
@@ -184,20 +197,37 @@ impl Registry {
 
     /// Resets a session. Returns false if no locally connected agent carries it.
     pub fn reset_session(&self, session: &SessionRecord, detail: &str) -> bool {
-        let Some(SessionAttempt { chosen, number: Some(number), .. }) = session.attempts.last() else {
+        let Some(SessionAttempt {
+            chosen,
+            number: Some(number),
+            ..
+        }) = session.attempts.last()
+        else {
             return false;
         };
-        let mut tunnels = self.get_group(session.group).map(|group| group.all_tunnels()).unwrap_or_default();
+        let mut tunnels = self
+            .get_group(session.group)
+            .map(|group| group.all_tunnels())
+            .unwrap_or_default();
         tunnels.retain(|tunnel| tunnel.agent == *chosen);
         // Only one of the agent's processes has the session, and the tunnels of the others ignore this.
-        tunnels.iter().for_each(|tunnel| tunnel.handle.reset(*number, ResetReason::Terminated, detail));
+        tunnels.iter().for_each(|tunnel| {
+            tunnel
+                .handle
+                .reset(*number, ResetReason::Terminated, detail)
+        });
         !tunnels.is_empty()
     }
 
     /// Returns whether the session may be connected to a target that its resource no longer has.
     pub(crate) fn is_outdated(&self, session: &SessionRecord) -> bool {
-        let Some(policy) = self.get_group(session.group).map(|group| group.policy()) else { return false };
-        policy.resources.get(&session.resource).is_some_and(|current| !current.has_targets(&session.targets))
+        let Some(policy) = self.get_group(session.group).map(|group| group.policy()) else {
+            return false;
+        };
+        policy
+            .resources
+            .get(&session.resource)
+            .is_some_and(|current| !current.has_targets(&session.targets))
     }
 
     /// Closes all of a group's tunnels and removes the group. Returns the number of tunnels.
@@ -275,14 +305,21 @@ impl Registry {
     /// Waits until either end of the tunnel has handed over, and then keeps the tunnel only for its open sessions. It
     /// no longer counts as a connection of its agent.
     pub(crate) async fn linger_after_handover(&self, tunnel: &Arc<AgentTunnel>, bundles: &Bundles) {
-        self.inner.lingering.run_until_cancelled(tunnel.handle.peer_handed_over()).await;
+        self.inner
+            .lingering
+            .run_until_cancelled(tunnel.handle.peer_handed_over())
+            .await;
         if bundles.has_handed_over() {
             // The agent's successor has connected to this gateway's successor, so the last requests need this tunnel.
             self.inner.lingering.cancelled().await;
         }
-        if let Some(Err(error)) = self.get_group(tunnel.group).map(|group| group.add_lingering_tunnel(tunnel))
+        if let Some(Err(error)) = self
+            .get_group(tunnel.group)
+            .map(|group| group.add_lingering_tunnel(tunnel))
         {
-            tunnel.handle.close(error.close_reason(), &error.to_string());
+            tunnel
+                .handle
+                .close(error.close_reason(), &error.to_string());
         }
         self.notify_changed();
     }
@@ -314,12 +351,17 @@ impl Registry {
 
     /// Returns the routing table of each group that has had members.
     pub fn views(&self) -> Vec<(GroupId, Arc<RoutingTable>)> {
-        self.all_groups().iter().filter_map(|group| Some((group.id, group.view()?))).collect()
+        self.all_groups()
+            .iter()
+            .filter_map(|group| Some((group.id, group.view()?)))
+            .collect()
     }
 
     /// Returns the group's routing table. Before its first agent joins, that has only the config.
     pub fn routing_table(&self, group: GroupId) -> Arc<RoutingTable> {
-        self.get_group(group).map(|group| group.state.lock().table.clone()).unwrap_or_default()
+        self.get_group(group)
+            .map(|group| group.state.lock().table.clone())
+            .unwrap_or_default()
     }
 
     /// Applies a decision of the group's controller.
@@ -330,47 +372,68 @@ impl Registry {
 
     /// Returns whether any agent of the group has a tunnel to this gateway.
     pub fn has_tunnels(&self, group: GroupId) -> bool {
-        self.get_group(group).is_some_and(|group| group.has_tunnels())
+        self.get_group(group)
+            .is_some_and(|group| group.has_tunnels())
     }
 
     /// Returns whether any agent of any group has a tunnel to this gateway that is responding.
     pub fn has_live_tunnel(&self) -> bool {
-        let is_alive = |tunnel: &Arc<AgentTunnel>| tunnel.liveness_and_draining().0 == Liveness::Alive;
-        self.all_groups().iter().any(|group| group.tunnels().iter().any(is_alive))
+        let is_alive =
+            |tunnel: &Arc<AgentTunnel>| tunnel.liveness_and_draining().0 == Liveness::Alive;
+        self.all_groups()
+            .iter()
+            .any(|group| group.tunnels().iter().any(is_alive))
     }
 
     /// Returns whether the agent is a member. After a restore, it may be known as a voter before it is in the table.
     pub fn is_member(&self, group: GroupId, agent: AgentId) -> bool {
-        self.get_group(group).is_some_and(|group| group.is_member(agent))
+        self.get_group(group)
+            .is_some_and(|group| group.is_member(agent))
     }
 
     /// Returns whether this agent has a tunnel to this gateway.
     pub fn is_agent_connected(&self, group: GroupId, agent: AgentId) -> bool {
-        self.get_group(group).is_some_and(|group| group.is_agent_connected(agent))
+        self.get_group(group)
+            .is_some_and(|group| group.is_agent_connected(agent))
     }
 
     /// Returns this gateway's TCP statistics for the tunnels of each connected agent in the group.
     pub fn tcp_stats(&self, group: GroupId) -> BTreeMap<AgentId, Vec<TunnelTcpStats>> {
         let mut by_agent = BTreeMap::new();
-        for tunnel in self.get_group(group).map(|group| group.tunnels()).unwrap_or_default() {
-            by_agent.entry(tunnel.agent).or_insert_with(|| tunnel.handle.sample_tcp_stats());
+        for tunnel in self
+            .get_group(group)
+            .map(|group| group.tunnels())
+            .unwrap_or_default()
+        {
+            by_agent
+                .entry(tunnel.agent)
+                .or_insert_with(|| tunnel.handle.sample_tcp_stats());
         }
         by_agent
     }
 
     /// Returns the address that an agent connects from, or `None` if it has no tunnel to this gateway.
     pub fn agent_address(&self, group: GroupId, agent: AgentId) -> Option<IpAddr> {
-        self.agent_tunnels(group, agent).iter().find_map(|tunnel| tunnel.remote_ip.get().copied())
+        self.agent_tunnels(group, agent)
+            .iter()
+            .find_map(|tunnel| tunnel.remote_ip.get().copied())
     }
 
     /// Returns the number of agents that have a tunnel to this gateway.
     pub fn connected_agent_count(&self) -> usize {
-        self.tunnels().iter().map(|tunnel| tunnel.agent).collect::<BTreeSet<_>>().len()
+        self.tunnels()
+            .iter()
+            .map(|tunnel| tunnel.agent)
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     /// Returns one agent's tunnels.
     pub(crate) fn agent_tunnels(&self, group: GroupId, agent: AgentId) -> Vec<Arc<AgentTunnel>> {
-        let mut tunnels = self.get_group(group).map(|group| group.tunnels()).unwrap_or_default();
+        let mut tunnels = self
+            .get_group(group)
+            .map(|group| group.tunnels())
+            .unwrap_or_default();
         tunnels.retain(|tunnel| tunnel.agent == agent);
         tunnels
     }
@@ -382,7 +445,9 @@ impl Registry {
 
     /// Returns the control clients of the group's members, the leader's first.
     pub fn control_clients(&self, group: GroupId) -> Vec<(AgentId, ControlClient<Channel>)> {
-        self.get_group(group).map(|group| group.control_clients()).unwrap_or_default()
+        self.get_group(group)
+            .map(|group| group.control_clients())
+            .unwrap_or_default()
     }
 
     /// Returns the key that signs proofs of revocation.
@@ -392,12 +457,18 @@ impl Registry {
 
     /// Returns the tunnels of all groups.
     pub fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        self.all_groups().iter().flat_map(|group| group.tunnels()).collect()
+        self.all_groups()
+            .iter()
+            .flat_map(|group| group.tunnels())
+            .collect()
     }
 
     /// Like [`Self::tunnels`], but includes the lingering ones.
     pub(crate) fn all_tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        self.all_groups().iter().flat_map(|group| group.all_tunnels()).collect()
+        self.all_groups()
+            .iter()
+            .flat_map(|group| group.all_tunnels())
+            .collect()
     }
 
     pub(crate) fn get_or_create_group(&self, group: GroupId) -> Arc<GroupEntry> {
@@ -405,7 +476,10 @@ impl Registry {
             return known;
         }
         let mut groups = self.inner.groups.write();
-        groups.entry(group).or_insert_with(|| Arc::new(GroupEntry::new(group, Instant::now()))).clone()
+        groups
+            .entry(group)
+            .or_insert_with(|| Arc::new(GroupEntry::new(group, Instant::now())))
+            .clone()
     }
 
     /// Returns a copy of the list of groups, so that the list's lock is not held while a group is locked.

@@ -97,13 +97,18 @@ struct SessionLogState {
 
 impl SessionLogState {
     fn insert_open(&mut self, active: ActiveSession) {
-        *self.counts.entry(active.group).or_default().counter_for(&active) += 1;
+        *self
+            .counts
+            .entry(active.group)
+            .or_default()
+            .counter_for(&active) += 1;
         self.open.insert(active.record.id, active);
     }
 
     /// Adds the record of an ended session to the history, and returns the one that it evicts.
     fn add_ended(&mut self, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
-        self.history.add(self.registry.directory().tenant(record.group), record)
+        self.history
+            .add(self.registry.directory().tenant(record.group), record)
     }
 
     fn remove_open(&mut self, id: u64) -> Option<ActiveSession> {
@@ -119,7 +124,10 @@ impl SessionLogState {
 
 impl SessionLog {
     pub fn new(spans: SessionTracer) -> Self {
-        Self { spans, ..Self::default() }
+        Self {
+            spans,
+            ..Self::default()
+        }
     }
 
     /// Makes the groups of one customer share their part of the history.
@@ -134,7 +142,10 @@ impl SessionLog {
 
     /// Returns the ID by which callers and operators know the session with this number.
     pub fn public_id(&self, number: u64) -> String {
-        self.gateway.get().map_or_else(|| number.to_string(), |gateway| format!("{number}@{gateway}"))
+        self.gateway.get().map_or_else(
+            || number.to_string(),
+            |gateway| format!("{number}@{gateway}"),
+        )
     }
 
     pub fn with_access_log(self, access_log: AccessLog) -> Self {
@@ -145,8 +156,14 @@ impl SessionLog {
     pub fn with_failed_log(self, path: &Path) -> Self {
         let (records, failed_log) = failed_sessions_file::load_and_open(path, SystemTime::now());
         let mut log = self.state.lock();
-        log.last_id = records.iter().map(|record| record.id).max().unwrap_or_default();
-        records.into_iter().for_each(|record| drop(log.add_ended(Box::new(record))));
+        log.last_id = records
+            .iter()
+            .map(|record| record.id)
+            .max()
+            .unwrap_or_default();
+        records
+            .into_iter()
+            .for_each(|record| drop(log.add_ended(Box::new(record))));
         drop(log);
         Self { failed_log, ..self }
     }
@@ -176,12 +193,28 @@ impl SessionLog {
     }
 
     pub fn get(&self, id: u64) -> Option<SessionRecord> {
-        let open = self.state.lock().open.get(&id).map(ActiveSession::current_record);
-        open.or_else(|| self.newest_match(&SessionFilter { id: Some(id), ..SessionFilter::default() }))
+        let open = self
+            .state
+            .lock()
+            .open
+            .get(&id)
+            .map(ActiveSession::current_record);
+        open.or_else(|| {
+            self.newest_match(&SessionFilter {
+                id: Some(id),
+                ..SessionFilter::default()
+            })
+        })
     }
 
     fn newest_match(&self, filter: &SessionFilter) -> Option<SessionRecord> {
-        self.list(&SessionFilter { ended: true, limit: 1, ..filter.clone() }).0.pop()
+        self.list(&SessionFilter {
+            ended: true,
+            limit: 1,
+            ..filter.clone()
+        })
+        .0
+        .pop()
     }
 
     /// Returns the number of sessions that are open or being opened.
@@ -191,7 +224,12 @@ impl SessionLog {
 
     /// Returns what each open session counts toward, by its number.
     pub(crate) fn list_usage(&self) -> BTreeMap<u64, SessionUsage> {
-        self.state.lock().open.iter().map(|(id, active)| (*id, active.usage())).collect()
+        self.state
+            .lock()
+            .open
+            .iter()
+            .map(|(id, active)| (*id, active.usage()))
+            .collect()
     }
 
     pub fn last_number(&self) -> u64 {
@@ -227,7 +265,8 @@ impl SessionLog {
         caller: SocketAddr,
         trace: [u8; 16],
     ) -> SessionRecorder {
-        let recorder = self.new_recorder(key, meters.label.clone(), Some(meters), None, caller, trace);
+        let recorder =
+            self.new_recorder(key, meters.label.clone(), Some(meters), None, caller, trace);
         recorder.publish_as_open();
         recorder
     }
@@ -240,7 +279,8 @@ impl SessionLog {
         caller: SocketAddr,
     ) -> SessionRecorder {
         let label = meters.label.clone();
-        let mut recorder = self.new_recorder(key, label, Some(meters), None, caller, rand::random());
+        let mut recorder =
+            self.new_recorder(key, label, Some(meters), None, caller, rand::random());
         recorder.is_internal = true;
         recorder
     }
@@ -320,7 +360,11 @@ pub struct OpenSessions {
 impl OpenSessions {
     /// Returns the counter that this session belongs to.
     fn counter_for(&mut self, active: &ActiveSession) -> &mut usize {
-        if active.is_local() { &mut self.local } else { &mut self.forwarded }
+        if active.is_local() {
+            &mut self.local
+        } else {
+            &mut self.forwarded
+        }
     }
 }
 

@@ -86,7 +86,11 @@ impl StoreSync {
         // A store that is read-only must not hold up the rest. The journal rejects revoked tokens meanwhile.
         let journal = Box::pin(self.sync_revocation_journal()).await;
         if let Err(error) = &journal {
-            sampled!(warn, error = error as &dyn Error, "failed to sync the revocation journal, retrying");
+            sampled!(
+                warn,
+                error = error as &dyn Error,
+                "failed to sync the revocation journal, retrying"
+            );
         }
         if self.change_counter == Some(change_counter) {
             return Ok(());
@@ -103,14 +107,20 @@ impl StoreSync {
     /// Learns of revoked tokens and agents, and of locks, without the store.
     async fn sync_through_peer(&mut self) {
         let revocations = self.store.revocations();
-        let Some(rows) = self.peers.fetch_revocations(revocations.next_row()).await else { return };
+        let Some(rows) = self.peers.fetch_revocations(revocations.next_row()).await else {
+            return;
+        };
         revocations.import_rows(&rows).await;
         if self.last_relayed_row == Some(revocations.next_row()) {
             return;
         }
         for tunnel in self.registry.all_tunnels() {
-            if revocations.journal().contains(&Credential::Agent(tunnel.agent)) {
-                self.registry.disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Revoked);
+            if revocations
+                .journal()
+                .contains(&Credential::Agent(tunnel.agent))
+            {
+                self.registry
+                    .disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Revoked);
             }
         }
         match with_cached_reads(self.registry.reload_locks(&self.store)).await {
@@ -135,7 +145,10 @@ impl StoreSync {
             IdentityEvent::RevocationRelearned.count(count as u64);
             if is_first_batch {
                 warn!("{detail}");
-                self.registry.health().gateway_conditions().raise(ConditionKind::StoreRolledBack, detail);
+                self.registry
+                    .health()
+                    .gateway_conditions()
+                    .raise(ConditionKind::StoreRolledBack, detail);
             }
             if is_first_batch || !changes.is_empty() {
                 let action = "revocations.reapply";
@@ -154,7 +167,9 @@ impl StoreSync {
     }
 
     async fn disconnect_revoked_agents(&mut self) -> Result<(), StoreError> {
-        let after = self.last_revocation.map_or(0, |last| last.number.saturating_sub(1));
+        let after = self
+            .last_revocation
+            .map_or(0, |last| last.number.saturating_sub(1));
         let mut revocations = self.store.agents().revocations_after(after).await?;
         if self.last_revocation.is_some() && revocations.first() != self.last_revocation.as_ref() {
             // The store was restored from a backup, and is reusing sequence numbers.
@@ -164,7 +179,9 @@ impl StoreSync {
         for AgentRevocation { group, agent, .. } in
             revocations.into_iter().filter(|read| Some(*read) != known)
         {
-            let closed = self.registry.disconnect_agent(group, agent, CloseReason::Revoked);
+            let closed = self
+                .registry
+                .disconnect_agent(group, agent, CloseReason::Revoked);
             if closed > 0 {
                 info!(%group, %agent, tunnels = closed, "agent was revoked; closing its tunnels");
             }
@@ -174,7 +191,12 @@ impl StoreSync {
 
     async fn sync_groups(&mut self) -> Result<(), StoreError> {
         // List the known groups first, so that one created during the read is not mistaken for a deleted one.
-        let known = self.registry.directory().stored_group_ids().into_iter().collect();
+        let known = self
+            .registry
+            .directory()
+            .stored_group_ids()
+            .into_iter()
+            .collect();
         let groups = self.store.groups().list().await?;
         self.apply_groups(known, &groups);
         Ok(())

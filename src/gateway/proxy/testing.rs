@@ -1,5 +1,9 @@
 //! Test helpers: in-process agents on real tunnels over in-memory pipes, and callers on real sockets.
-#![allow(clippy::unwrap_used, missing_debug_implementations, reason = "only tests use it")]
+#![allow(
+    clippy::unwrap_used,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +28,9 @@ use warren_core::{
     id::AgentId,
 };
 use warren_identity::{PeerIdentity, Validity};
-pub use warren_store::testing::{enroll_agents, name, open_test_store, test_agent_id, test_group_id};
+pub use warren_store::testing::{
+    enroll_agents, name, open_test_store, test_agent_id, test_group_id,
+};
 use warren_tunnel::{
     Budget, Config, Hello, IncomingSession, SessionKind, TunnelHandle, TunnelRole, echo::serve_echo,
 };
@@ -33,9 +39,16 @@ use crate::registry::{AgentTunnel, Registry, RoutingTable, TunnelAdmissionError}
 
 pub fn identity(agent: AgentId) -> PeerIdentity {
     let now = SystemTime::now();
-    let validity =
-        Validity { not_before: now - Duration::from_secs(60), not_after: now + Duration::from_secs(600) };
-    PeerIdentity { group: test_group_id(), agent, serial: "1".into(), validity }
+    let validity = Validity {
+        not_before: now - Duration::from_secs(60),
+        not_after: now + Duration::from_secs(600),
+    };
+    PeerIdentity {
+        group: test_group_id(),
+        agent,
+        serial: "1".into(),
+        validity,
+    }
 }
 
 /// Returns the gateway's and the agent's end of a new tunnel.
@@ -43,12 +56,21 @@ pub fn tunnel_pair(hello: Hello) -> (TunnelHandle, TunnelHandle) {
     let (near, far) = duplex(1 << 20);
     let budget = Budget::new(1 << 30);
     let end = |stream, role, hello| {
-        let (handle, driver) =
-            warren_tunnel::run(stream, Default::default(), role, Config::default(), hello, &budget);
+        let (handle, driver) = warren_tunnel::run(
+            stream,
+            Default::default(),
+            role,
+            Config::default(),
+            hello,
+            &budget,
+        );
         tokio::spawn(driver);
         handle
     };
-    (end(near, TunnelRole::Gateway, Hello::new(9, 0, 0)), end(far, TunnelRole::Agent, hello))
+    (
+        end(near, TunnelRole::Gateway, Hello::new(9, 0, 0)),
+        end(far, TunnelRole::Agent, hello),
+    )
 }
 
 /// A connected test agent: its end of the tunnel, and the registry's record of the gateway's end.
@@ -58,8 +80,14 @@ pub struct ConnectedAgent {
 }
 
 /// Connects an agent that handles resource sessions with `serve`.
-pub async fn connect_agent(registry: &Registry, number: u64, serve: fn(IncomingSession)) -> ConnectedAgent {
-    connect_agent_with_hello(registry, number, Hello::new(number, 1, 0), serve).await.unwrap()
+pub async fn connect_agent(
+    registry: &Registry,
+    number: u64,
+    serve: fn(IncomingSession),
+) -> ConnectedAgent {
+    connect_agent_with_hello(registry, number, Hello::new(number, 1, 0), serve)
+        .await
+        .unwrap()
 }
 
 /// Like [`connect_agent`], with a custom hello.
@@ -122,15 +150,27 @@ pub fn group_at(member: u64, members: &[u64], resources: &[&str]) -> TestGroup {
         error: String::new(),
         epoch: 1,
         raft: Default::default(),
-        members: Arc::new(members.iter().map(|id| (test_agent_id(*id), info(id))).collect()),
-        member_health: members.iter().map(|id| (test_agent_id(*id), HealthRecord::default())).collect(),
+        members: Arc::new(
+            members
+                .iter()
+                .map(|id| (test_agent_id(*id), info(id)))
+                .collect(),
+        ),
+        member_health: members
+            .iter()
+            .map(|id| (test_agent_id(*id), HealthRecord::default()))
+            .collect(),
         resource_health: BTreeMap::new(),
         self_report: Default::default(),
         usage: Default::default(),
         reachable_peers: None,
         exited_peers: Default::default(),
     };
-    TestGroup { snapshot, config: SignedConfig::default() }.with(resources.iter().map(resource).collect())
+    TestGroup {
+        snapshot,
+        config: SignedConfig::default(),
+    }
+    .with(resources.iter().map(resource).collect())
 }
 
 impl TestGroup {
@@ -144,16 +184,27 @@ impl TestGroup {
     }
 
     pub fn member_mut(&mut self, number: u64) -> &mut MemberInfo {
-        Arc::make_mut(&mut self.snapshot.members).get_mut(&test_agent_id(number)).unwrap()
+        Arc::make_mut(&mut self.snapshot.members)
+            .get_mut(&test_agent_id(number))
+            .unwrap()
     }
 
     /// Returns what a controller decides once all members have reported this.
     pub fn inputs(&self) -> RoutingInputs {
-        let Snapshot { members, epoch, applied, .. } = self.snapshot.clone();
+        let Snapshot {
+            members,
+            epoch,
+            applied,
+            ..
+        } = self.snapshot.clone();
         RoutingInputs {
             config: Arc::new(self.config.clone()),
             installed_revision: self.config.revision(),
-            voters: VoterSet { epoch, applied, voters: voters_of(&members) },
+            voters: VoterSet {
+                epoch,
+                applied,
+                voters: voters_of(&members),
+            },
             routable: members.keys().map(|id| (*id, u64::MAX)).collect(),
             members,
             epoch,
@@ -163,7 +214,12 @@ impl TestGroup {
 
     /// Returns the routing table once all members have reported this.
     pub fn table(&self) -> RoutingTable {
-        let reports = self.snapshot.members.keys().map(|id| (*id, &self.snapshot)).collect();
+        let reports = self
+            .snapshot
+            .members
+            .keys()
+            .map(|id| (*id, &self.snapshot))
+            .collect();
         RoutingTable::default().rebuilt(&self.inputs(), &reports, std::iter::empty())
     }
 
@@ -177,8 +233,10 @@ impl TestGroup {
 /// Returns both ends of a TCP connection: the caller's, and the one that the gateway accepted.
 pub async fn tcp_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (near, accepted) =
-        tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+    let (near, accepted) = tokio::join!(
+        TcpStream::connect(listener.local_addr().unwrap()),
+        listener.accept()
+    );
     (near.unwrap(), accepted.unwrap().0)
 }
 
@@ -190,7 +248,9 @@ pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
         }
     };
     assert!(
-        tokio::time::timeout(Duration::from_secs(30), waited).await.is_ok(),
+        tokio::time::timeout(Duration::from_secs(30), waited)
+            .await
+            .is_ok(),
         "timed out waiting until {what}"
     );
 }

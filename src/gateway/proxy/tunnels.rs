@@ -136,7 +136,12 @@ impl AgentTunnels {
     ) -> Self {
         let hello = Hello {
             gateway_id: limits.gateway.number(),
-            features: peer_relay::FEATURE | if store.is_shared() { replica::FEATURE } else { 0 },
+            features: peer_relay::FEATURE
+                | if store.is_shared() {
+                    replica::FEATURE
+                } else {
+                    0
+                },
             ..Hello::for_generation(registry.generation(), 0, 0)
         };
         let inner = AgentTunnelsInner {
@@ -153,7 +158,9 @@ impl AgentTunnels {
             tasks: TaskTracker::new(),
             draining,
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Handles an agent's tunnel request. On success, responds with 101 and spawns a task for the tunnel.
@@ -165,11 +172,13 @@ impl AgentTunnels {
         if let Some(response) = link_tests::echo_padding(request.headers()) {
             return response;
         }
-        self.accept_tunnel(request, identity).await.unwrap_or_else(|rejection| {
-            count_rejection(rejection.metric_reason());
-            debug!(error = &rejection as &dyn Error, "tunnel rejected");
-            rejection.to_response()
-        })
+        self.accept_tunnel(request, identity)
+            .await
+            .unwrap_or_else(|rejection| {
+                count_rejection(rejection.metric_reason());
+                debug!(error = &rejection as &dyn Error, "tunnel rejected");
+                rejection.to_response()
+            })
     }
 
     /// Whether this gateway accepts tunnels from the agent with this identity.
@@ -204,7 +213,12 @@ impl AgentTunnels {
     }
 
     fn handles(&self) -> Vec<TunnelHandle> {
-        self.inner.registry.all_tunnels().iter().map(|tunnel| tunnel.handle.clone()).collect()
+        self.inner
+            .registry
+            .all_tunnels()
+            .iter()
+            .map(|tunnel| tunnel.handle.clone())
+            .collect()
     }
 
     /// For tests: serves a tunnel that the test has set up.
@@ -219,7 +233,9 @@ impl AgentTunnels {
         identity: Result<&PeerIdentity, IdentityError>,
     ) -> Result<Response<Body>, AgentTunnelRejection> {
         let identity = identity.map_err(AgentTunnelRejection::NoIdentity)?;
-        identity.check_validity(SystemTime::now()).map_err(AgentTunnelRejection::NoIdentity)?;
+        identity
+            .check_validity(SystemTime::now())
+            .map_err(AgentTunnelRejection::NoIdentity)?;
         if self.is_stopping() {
             return Err(AgentTunnelRejection::Stopping);
         }
@@ -230,25 +246,41 @@ impl AgentTunnels {
         // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be out of
         // date.
         if request.headers().contains_key(SEC_WEBSOCKET_KEY) {
-            let instance =
-                request.headers().get(INSTANCE_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
-            let tracker = IdentityTracker::new(self.inner.registry.clone(), self.inner.store.clone());
-            if Box::pin(tracker.observe(&record, instance, Some(identity))).await == IdentityAccess::Refused {
+            let instance = request
+                .headers()
+                .get(INSTANCE_HEADER)
+                .and_then(|it| it.to_str().ok()?.parse().ok());
+            let tracker =
+                IdentityTracker::new(self.inner.registry.clone(), self.inner.store.clone());
+            if Box::pin(tracker.observe(&record, instance, Some(identity))).await
+                == IdentityAccess::Refused
+            {
                 return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
             }
         }
-        if let Some(left) =
-            self.inner.registry.drills().drill_disconnect_remaining(identity.group, identity.agent)
+        if let Some(left) = self
+            .inner
+            .registry
+            .drills()
+            .drill_disconnect_remaining(identity.group, identity.agent)
         {
             return Err(AgentTunnelRejection::Drill(left));
         }
-        let permit = self.inner.limiter.try_acquire(self.inner.registry.directory().tenant(identity.group));
+        let permit = self
+            .inner
+            .limiter
+            .try_acquire(self.inner.registry.directory().tenant(identity.group));
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let inner = self.inner.clone();
         let identity = identity.clone();
-        let remote_ip = request.extensions().get::<ClientInfo>().map(|client| client.address.ip());
-        self.inner.tasks.spawn(inner.handshake_and_run(upgrading, identity, remote_ip, permit));
+        let remote_ip = request
+            .extensions()
+            .get::<ClientInfo>()
+            .map(|client| client.address.ip());
+        self.inner
+            .tasks
+            .spawn(inner.handshake_and_run(upgrading, identity, remote_ip, permit));
         Ok(response)
     }
 }
@@ -256,13 +288,20 @@ impl AgentTunnels {
 impl AgentTunnelsInner {
     /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While the store
     /// is unavailable, its local copy decides.
-    async fn authorize_agent(&self, identity: &PeerIdentity) -> Result<AgentRecord, AgentTunnelRejection> {
+    async fn authorize_agent(
+        &self,
+        identity: &PeerIdentity,
+    ) -> Result<AgentRecord, AgentTunnelRejection> {
         if self.registry.is_revoked(identity.agent) {
             return Err(AgentTunnelRejection::Revoked(identity.agent));
         }
         match with_cached_reads(self.store.agents().get(identity.agent)).await {
-            Ok(Some(record)) if record.is_revoked() => Err(AgentTunnelRejection::Revoked(identity.agent)),
-            Ok(Some(record)) if record.group == identity.group && record.is_admitted() => Ok(record),
+            Ok(Some(record)) if record.is_revoked() => {
+                Err(AgentTunnelRejection::Revoked(identity.agent))
+            }
+            Ok(Some(record)) if record.group == identity.group && record.is_admitted() => {
+                Ok(record)
+            }
             // The local copy may not have the agent yet, so only the database can call it unknown.
             Ok(_) => match self.store.changes().counter().await {
                 Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
@@ -279,8 +318,12 @@ impl AgentTunnelsInner {
         remote_ip: Option<IpAddr>,
         permit: Permit<Tenant>,
     ) {
-        let negotiated = match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, self.hello)
-            .await
+        let negotiated = match handshake_drain::upgrade_and_handshake(
+            &self.bundles,
+            upgrading,
+            self.hello,
+        )
+        .await
         {
             Ok(negotiated) => negotiated,
             Err(error) => {
@@ -301,12 +344,18 @@ impl AgentTunnelsInner {
         };
         if negotiated.peer.is_bulk_connection() {
             drop(permit);
-            let Ok(_permit) = self.bulk_limiter.try_acquire(self.registry.directory().tenant(identity.group))
+            let Ok(_permit) = self
+                .bulk_limiter
+                .try_acquire(self.registry.directory().tenant(identity.group))
             else {
                 count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
                 return debug!(agent = %identity.agent, "bulk connection rejected: limit reached");
             };
-            return Box::pin(self.bundles.serve_bulk_connection(identity.agent.number(), negotiated)).await;
+            return Box::pin(
+                self.bundles
+                    .serve_bulk_connection(identity.agent.number(), negotiated),
+            )
+            .await;
         }
         let (handle, driver) = self.bundles.join(identity.agent.number(), negotiated);
         let driver = self.tasks.spawn(driver.into_task());
@@ -359,8 +408,13 @@ impl AgentTunnelsInner {
             () = serving => handle.closed().await,
         };
         self.registry.remove_tunnel(&tunnel);
-        self.tasks.spawn(self.clone().reset_sessions_if_exited(identity.group, agent));
-        let TunnelClosed { reason, detail, by_peer } = closed;
+        self.tasks
+            .spawn(self.clone().reset_sessions_if_exited(identity.group, agent));
+        let TunnelClosed {
+            reason,
+            detail,
+            by_peer,
+        } = closed;
         info!(group = %identity.group, %agent, tunnel = tunnel.id, %reason, detail, by_peer, "tunnel closed");
     }
 
@@ -453,7 +507,9 @@ impl AgentTunnelsInner {
 
 /// Waits for the agent's hello, and checks that an echo gets through the tunnel.
 async fn verify_tunnel(handle: &TunnelHandle) -> Result<Hello, VerifyError> {
-    let ready = timeout(HANDSHAKE_TIMEOUT, handle.ready()).await.map_err(|_| VerifyError::Timeout)?;
+    let ready = timeout(HANDSHAKE_TIMEOUT, handle.ready())
+        .await
+        .map_err(|_| VerifyError::Timeout)?;
     let hello = ready.map_err(VerifyError::Closed)?;
     check_echo(handle, HANDSHAKE_TIMEOUT).await?;
     Ok(hello)

@@ -17,7 +17,9 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use rustls::{ServerConfig, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
+use rustls::{
+    ServerConfig, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate,
+};
 use thiserror::Error;
 use tokio::{
     sync::{oneshot, watch},
@@ -114,7 +116,9 @@ pub enum GatewayStartError {
     AccessLog { path: PathBuf, source: io::Error },
     #[error("failed to read from the store")]
     Store(#[from] StoreError),
-    #[error("the gateway at {url} is already using the ID {id}; give each gateway its own data directory")]
+    #[error(
+        "the gateway at {url} is already using the ID {id}; give each gateway its own data directory"
+    )]
     IdInUse { id: GatewayId, url: String },
 }
 
@@ -227,12 +231,17 @@ impl Gateway {
     ) -> Result<Self, GatewayStartError> {
         let now = SystemTime::now();
         let is_hot_restart = generation.is_some();
-        let registry = Registry::new(generation.unwrap_or_else(|| Generation::first(now, rand::random())));
+        let registry =
+            Registry::new(generation.unwrap_or_else(|| Generation::first(now, rand::random())));
         let state = GatewayState::open(&config, now).await?;
         let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
-        let url = config.public_url.clone().unwrap_or_else(|| PublicUrl::from_listen_address(listen));
-        let certificate = state.issue_server_certificate(&url, &certificate_aliases(&config), listen, now)?;
+        let url = config
+            .public_url
+            .clone()
+            .unwrap_or_else(|| PublicUrl::from_listen_address(listen));
+        let certificate =
+            state.issue_server_certificate(&url, &certificate_aliases(&config), listen, now)?;
         let certificates = GatewayCertificates::new(&config, certificate)?;
         let info = GatewayInfo {
             id: state.gateway_id,
@@ -243,20 +252,36 @@ impl Gateway {
         };
         let advertisement = UrlAdvertisement::new(&config);
         // Set the public URL, which may depend on the port that was just bound.
-        let config = Arc::new(GatewayConfig { public_url: Some(info.url.clone()), ..config });
+        let config = Arc::new(GatewayConfig {
+            public_url: Some(info.url.clone()),
+            ..config
+        });
         let access_log = AccessLog::open(&config.access_log, info.id)
             .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
         if let Some(path) = &config.audit_log {
-            audit_writer::open_file(&state.store, path, info.id)
-                .map_err(|source| GatewayStartError::AuditLog { path: path.clone(), source })?;
+            audit_writer::open_file(&state.store, path, info.id).map_err(|source| {
+                GatewayStartError::AuditLog {
+                    path: path.clone(),
+                    source,
+                }
+            })?;
         }
-        let sessions = SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
+        let sessions =
+            SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
         let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
-        let components =
-            GatewayComponents::new(&config, state, certificates, &info, registry, sessions, api_threads);
+        let components = GatewayComponents::new(
+            &config,
+            state,
+            certificates,
+            &info,
+            registry,
+            sessions,
+            api_threads,
+        );
         let store = components.state.store.clone();
-        let monitor = StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
+        let monitor =
+            StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
         degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
         if !is_hot_restart {
             with_cached_reads(components.check_id_is_unique()).await?;
@@ -273,7 +298,8 @@ impl Gateway {
                 Err(error) => return Err(error.into()),
             }
         }
-        let server = components.build_main_listener(&config, &components.shutdown.close_main_port)?;
+        let server =
+            components.build_main_listener(&config, &components.shutdown.close_main_port)?;
         let connector = components.build_peer_connector(&config)?;
         let handover = GatewayHandover::new(components.clone(), config.clone(), connector.dialer());
         let readiness = watch::Sender::new(false);
@@ -315,12 +341,20 @@ impl Gateway {
 
     /// Subscribes to the gateway's own conditions. Backs `/readyz`.
     pub fn watch_conditions(&self) -> watch::Receiver<ConditionSet> {
-        self.components.registry.health().gateway_conditions().subscribe()
+        self.components
+            .registry
+            .health()
+            .gateway_conditions()
+            .subscribe()
     }
 
     /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one, or until the sessions have
     /// ended after a hot restart. Returns the number of sessions that were terminated.
-    pub fn run(self, drain: CancellationToken, stop: CancellationToken) -> BoxFuture<'static, usize> {
+    pub fn run(
+        self,
+        drain: CancellationToken,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, usize> {
         Box::pin(self.serve(drain, stop))
     }
 
@@ -355,13 +389,23 @@ impl Gateway {
             apply_file::run(admin.clone(), applying).boxed(),
             publish_ca::run(admin).boxed(),
             background::poll_enrolled_agents(components.clone()).boxed(),
-            AgentMonitor::new(registry.clone(), store.clone(), info.id, config.ephemeral_timeout)
-                .run()
+            AgentMonitor::new(
+                registry.clone(),
+                store.clone(),
+                info.id,
+                config.ephemeral_timeout,
+            )
+            .run()
+            .boxed(),
+            degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone())
                 .boxed(),
-            degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone()).boxed(),
-            RevokedMemberRemover::new(registry.clone(), store.clone(), components.state.token_key.clone())
-                .run()
-                .boxed(),
+            RevokedMemberRemover::new(
+                registry.clone(),
+                store.clone(),
+                components.state.token_key.clone(),
+            )
+            .run()
+            .boxed(),
             audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
         ]
         .map(tokio::spawn);
@@ -379,11 +423,16 @@ impl Gateway {
         .map(tokio::spawn);
         // Only a shared store has other gateways.
         let dialing = CancellationToken::new();
-        let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(dialing.clone())));
+        let peering_task = store
+            .is_shared()
+            .then(|| tokio::spawn(connector.run(dialing.clone())));
         let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
         let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
         info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");
-        registry.health().gateway_conditions().clear(ConditionKind::NotAccepting);
+        registry
+            .health()
+            .gateway_conditions()
+            .clear(ConditionKind::NotAccepting);
         readiness.send_replace(true);
         let stopping = async || {
             tokio::select! {
@@ -425,11 +474,17 @@ impl Gateway {
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, heartbeat_task).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, notifier_task).await);
         shutdown.stop.cancel();
-        for task in [listener_task, ingress_task].into_iter().chain(peering_task) {
+        for task in [listener_task, ingress_task]
+            .into_iter()
+            .chain(peering_task)
+        {
             // Ignore a panic: it was already logged, and there is nothing to clean up.
             drop(timeout(SHUTDOWN_STEP_TIMEOUT, task).await);
         }
-        background_tasks.iter().chain(&owner_tasks).for_each(JoinHandle::abort);
+        background_tasks
+            .iter()
+            .chain(&owner_tasks)
+            .for_each(JoinHandle::abort);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, audit_writer::flush_file(store)).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);
@@ -441,9 +496,16 @@ impl Gateway {
 /// Returns the additional names for the gateway's certificate. Ingress addresses and resource hostnames are
 /// included because database clients verify the certificate against them.
 fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
-    let addresses = config.ingress.allowed_addresses.iter().chain([&config.ingress.host]);
+    let addresses = config
+        .ingress
+        .allowed_addresses
+        .iter()
+        .chain([&config.ingress.host]);
     let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
-    let wildcard = config.domain.iter().filter_map(|domain| format!("*.{domain}").parse().ok());
+    let wildcard = config
+        .domain
+        .iter()
+        .filter_map(|domain| format!("*.{domain}").parse().ok());
     config
         .aliases
         .iter()
@@ -456,7 +518,10 @@ fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
 
 fn is_valid_for_name(certificate: &CallerCertificate, name: &str) -> bool {
     let leaf = certificate.key.leaf();
-    match (ParsedCertificate::try_from(&leaf), ServerName::try_from(name)) {
+    match (
+        ParsedCertificate::try_from(&leaf),
+        ServerName::try_from(name),
+    ) {
         (Ok(parsed), Ok(name)) => verify_server_name(&parsed, &name).is_ok(),
         _ => false,
     }
@@ -471,22 +536,41 @@ struct GatewayCertificates {
 }
 
 impl GatewayCertificates {
-    fn new(config: &GatewayConfig, certificate: ServerCertificate) -> Result<Self, GatewayStartError> {
-        let caller_certificate = config.caller_certificate.clone().map(CallerCertificate::open).transpose();
+    fn new(
+        config: &GatewayConfig,
+        certificate: ServerCertificate,
+    ) -> Result<Self, GatewayStartError> {
+        let caller_certificate = config
+            .caller_certificate
+            .clone()
+            .map(CallerCertificate::open)
+            .transpose();
         let caller_certificate = caller_certificate.map_err(SetupError::from)?;
         if let (Some(callers), Some(domain)) = (&caller_certificate, &config.domain)
             && !is_valid_for_name(callers, &format!("any--resource.{domain}"))
         {
             warn!(%domain, "caller_cert has no wildcard for the domain, so clients will reject resource hostnames");
         }
-        let login_tls =
-            tls::caller_server_config(build_cert_resolver(&certificate, caller_certificate.as_ref()), &[])?;
-        Ok(Self { certificate, caller_certificate, login_tls })
+        let login_tls = tls::caller_server_config(
+            build_cert_resolver(&certificate, caller_certificate.as_ref()),
+            &[],
+        )?;
+        Ok(Self {
+            certificate,
+            caller_certificate,
+            login_tls,
+        })
     }
 }
 
-fn build_cert_resolver(own: &ServerCertificate, callers: Option<&CallerCertificate>) -> GatewayCertResolver {
-    GatewayCertResolver { internal: own.key.clone(), public: callers.map(|callers| callers.key.clone()) }
+fn build_cert_resolver(
+    own: &ServerCertificate,
+    callers: Option<&CallerCertificate>,
+) -> GatewayCertResolver {
+    GatewayCertResolver {
+        internal: own.key.clone(),
+        public: callers.map(|callers| callers.key.clone()),
+    }
 }
 
 impl GatewayComponents {
@@ -499,20 +583,35 @@ impl GatewayComponents {
         sessions: SessionLog,
         api_threads: ApiThreads,
     ) -> Self {
-        let GatewayCertificates { certificate, caller_certificate, login_tls } = certificates;
+        let GatewayCertificates {
+            certificate,
+            caller_certificate,
+            login_tls,
+        } = certificates;
         let shutdown = ShutdownTokens::new();
         let record = GatewayRecord {
             id: info.id,
             url: info.url.to_string(),
-            address: config.internal_url.as_ref().unwrap_or(&info.url).to_string(),
+            address: config
+                .internal_url
+                .as_ref()
+                .unwrap_or(&info.url)
+                .to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             heartbeat_age_s: 0,
         };
         registry.set_signing_key(state.token_key.clone());
         sessions.set_registry(registry.clone());
-        registry.quotas().set_defaults(config.quotas.clone(), config.limits.sessions);
-        registry.health().set_certificate_lifetime(config.certificate_lifetime);
-        registry.health().gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is starting");
+        registry
+            .quotas()
+            .set_defaults(config.quotas.clone(), config.limits.sessions);
+        registry
+            .health()
+            .set_certificate_lifetime(config.certificate_lifetime);
+        registry
+            .health()
+            .gateway_conditions()
+            .raise(ConditionKind::NotAccepting, "the gateway is starting");
         let limits = DispatchLimits {
             agent_wait_timeout: config.agent_wait_timeout,
             max_sessions: config.limits.sessions,
@@ -524,12 +623,26 @@ impl GatewayComponents {
             peers.enable_peering();
             sessions.qualify_ids(info.id);
         }
-        let phases = ShutdownPhases { drain: shutdown.drain.clone(), stop: shutdown.terminate.clone() };
-        let dispatcher = Dispatcher::new(registry.clone(), peers.clone(), sessions.clone(), limits, phases);
+        let phases = ShutdownPhases {
+            drain: shutdown.drain.clone(),
+            stop: shutdown.terminate.clone(),
+        };
+        let dispatcher = Dispatcher::new(
+            registry.clone(),
+            peers.clone(),
+            sessions.clone(),
+            limits,
+            phases,
+        );
         let store = &state.store;
         let drain = &shutdown.drain;
-        let ingress =
-            Ingress::new(&config.ingress, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());
+        let ingress = Ingress::new(
+            &config.ingress,
+            store.clone(),
+            registry.clone(),
+            dispatcher.clone(),
+            drain.clone(),
+        );
         let tunnel = tunnel_config(config);
         let budget = Budget::new(TUNNEL_BUDGET_BYTES);
         let inbound_peers = PeerListener::new(
@@ -542,8 +655,10 @@ impl GatewayComponents {
             drain.clone(),
         );
         // Tunnels between gateways have no bulk connections.
-        let tunnel =
-            warren_tunnel::Config { max_bulk_connections: warren_tunnel::MAX_BULK_CONNECTIONS, ..tunnel };
+        let tunnel = warren_tunnel::Config {
+            max_bulk_connections: warren_tunnel::MAX_BULK_CONNECTIONS,
+            ..tunnel
+        };
         let callers_config = CallersConfig {
             gateway: info.id,
             access_keys: state.token_key.access_keys(),
@@ -557,8 +672,13 @@ impl GatewayComponents {
             public_port: config.public_url.as_ref().map(|url| url.port()),
             unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
         };
-        let callers =
-            Callers::new(callers_config, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());
+        let callers = Callers::new(
+            callers_config,
+            store.clone(),
+            registry.clone(),
+            dispatcher.clone(),
+            drain.clone(),
+        );
         let ingress = ingress.with_login_handler(callers.clone());
         let control = Control::new(
             store.clone(),
@@ -576,8 +696,18 @@ impl GatewayComponents {
             budget: budget.clone(),
         };
         let relay = PeerRelay::new(registry.clone(), store.clone(), peers.clone());
-        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), relay, limits, drain.clone());
-        let webhooks = WebhookSender::new(config.webhooks.clone(), &state.token_key, &info.url.to_string());
+        let tunnels = AgentTunnels::new(
+            registry.clone(),
+            store.clone(),
+            relay,
+            limits,
+            drain.clone(),
+        );
+        let webhooks = WebhookSender::new(
+            config.webhooks.clone(),
+            &state.token_key,
+            &info.url.to_string(),
+        );
         Self {
             record,
             state,
@@ -617,27 +747,42 @@ impl GatewayComponents {
     }
 
     fn build_store_sync(&self) -> StoreSync {
-        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.peers.clone())
+        StoreSync::new(
+            self.state.store.clone(),
+            self.registry.clone(),
+            self.peers.clone(),
+        )
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose
     /// sessions.
     async fn check_id_is_unique(&self) -> Result<(), GatewayStartError> {
         let gateways = self.state.store.gateways().list().await?;
-        let other = gateways
-            .into_iter()
-            .find(|other| other.id == self.record.id && other.is_alive() && other.url != self.record.url);
-        other.map_or(Ok(()), |other| Err(GatewayStartError::IdInUse { id: other.id, url: other.url }))
+        let other = gateways.into_iter().find(|other| {
+            other.id == self.record.id && other.is_alive() && other.url != self.record.url
+        });
+        other.map_or(Ok(()), |other| {
+            Err(GatewayStartError::IdInUse {
+                id: other.id,
+                url: other.url,
+            })
+        })
     }
 
     /// Removes this gateway from the store, so that peers need not wait for its heartbeat to expire.
     async fn deregister(&self) {
         let store = &self.state.store;
         if store.is_shared()
-            && let Ok(Err(error)) =
-                timeout(SHUTDOWN_STEP_TIMEOUT, store.gateways().deregister(self.record.id)).await
+            && let Ok(Err(error)) = timeout(
+                SHUTDOWN_STEP_TIMEOUT,
+                store.gateways().deregister(self.record.id),
+            )
+            .await
         {
-            warn!(error = &error as &dyn Error, "failed to deregister gateway from the store");
+            warn!(
+                error = &error as &dyn Error,
+                "failed to deregister gateway from the store"
+            );
         }
     }
 
@@ -687,9 +832,18 @@ impl GatewayComponents {
 
     /// Gives load balancers time to notice that `/readyz` fails, if they can turn to another gateway. Returns
     /// what is left of `drain_timeout`.
-    async fn wait_for_load_balancers(&self, shutdown_delay: Duration, drain_timeout: Duration) -> Duration {
-        let delay = self.readiness_probes.shutdown_delay(shutdown_delay, drain_timeout);
-        if delay.is_zero() || self.peers.available().is_empty() || self.shutdown.handed_over.is_cancelled() {
+    async fn wait_for_load_balancers(
+        &self,
+        shutdown_delay: Duration,
+        drain_timeout: Duration,
+    ) -> Duration {
+        let delay = self
+            .readiness_probes
+            .shutdown_delay(shutdown_delay, drain_timeout);
+        if delay.is_zero()
+            || self.peers.available().is_empty()
+            || self.shutdown.handed_over.is_cancelled()
+        {
             return drain_timeout;
         }
         info!(delay = %warren_core::message_formatting::display_duration(delay), "waiting for load balancers before closing ports");
@@ -733,11 +887,18 @@ impl GatewayComponents {
         }
         let terminated = terminated.max(self.sessions.open_session_count());
         if terminated > 0 {
-            warn!(sessions = terminated, "drain timed out, terminating remaining sessions");
+            warn!(
+                sessions = terminated,
+                "drain timed out, terminating remaining sessions"
+            );
         }
         self.shutdown.terminate.cancel();
         self.peers.close();
-        tokio::join!(self.tunnels.close(), self.inbound_peers.close(), self.callers.close());
+        tokio::join!(
+            self.tunnels.close(),
+            self.inbound_peers.close(),
+            self.callers.close()
+        );
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, self.dispatcher.wait_for_sessions()).await);
         terminated
     }

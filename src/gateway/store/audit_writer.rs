@@ -66,11 +66,20 @@ pub async fn write_entry_with_changes(
     let group = find_affected_group(store, actor.split(' ').chain(subject.split(' '))).await;
     let scope = match group {
         // The customer of a deleted group is unknown.
-        Some(id) => store.groups().get(id).await.ok().flatten().map(|group| Scope::from(&group)),
+        Some(id) => store
+            .groups()
+            .get(id)
+            .await
+            .ok()
+            .flatten()
+            .map(|group| Scope::from(&group)),
         None => None,
     };
     let (customer, _) = scope_ids(scope.as_ref());
-    let actor_id = actor.split_once(' ').filter(|_| group.is_some()).map_or("", |(_, id)| id);
+    let actor_id = actor
+        .split_once(' ')
+        .filter(|_| group.is_some())
+        .map_or("", |(_, id)| id);
     let source = match group {
         Some(group) => group.to_string(),
         None if outcome == "ok" => String::new(),
@@ -93,9 +102,21 @@ async fn find_affected_group<'a>(
 ) -> Option<GroupId> {
     for word in words {
         let group = if let Ok(agent) = word.parse::<AgentId>() {
-            store.agents().get(agent).await.ok().flatten().map(|agent| agent.group)
+            store
+                .agents()
+                .get(agent)
+                .await
+                .ok()
+                .flatten()
+                .map(|agent| agent.group)
         } else if let Ok(token) = word.parse::<TokenId>() {
-            store.tokens().get(token).await.ok().flatten().map(|token| token.group)
+            store
+                .tokens()
+                .get(token)
+                .await
+                .ok()
+                .flatten()
+                .map(|token| token.group)
         } else {
             word.parse().ok()
         };
@@ -110,8 +131,18 @@ async fn find_affected_group<'a>(
 pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> AuditRecord {
     let [actor, action, subject, outcome] =
         [actor, action, subject, outcome].map(|text| truncate(text, MAX_FIELD_BYTES).into_owned());
-    let address = CLIENT_ADDRESS.try_with(ToString::to_string).unwrap_or_default();
-    AuditRecord { at_ms: now_ms(), actor, address, action, subject, outcome, ..AuditRecord::default() }
+    let address = CLIENT_ADDRESS
+        .try_with(ToString::to_string)
+        .unwrap_or_default();
+    AuditRecord {
+        at_ms: now_ms(),
+        actor,
+        address,
+        action,
+        subject,
+        outcome,
+        ..AuditRecord::default()
+    }
 }
 
 /// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has already
@@ -164,7 +195,10 @@ pub fn scope_ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>)
     match scope {
         None | Some(Scope::All) => (None, None),
         Some(Scope::Customer(customer)) => (Some(customer.id), None),
-        Some(Scope::Group(group)) => (group.customer.as_ref().map(|customer| customer.id), Some(group.id)),
+        Some(Scope::Group(group)) => (
+            group.customer.as_ref().map(|customer| customer.id),
+            Some(group.id),
+        ),
     }
 }
 
@@ -179,8 +213,12 @@ pub enum AuditDropReason {
 }
 
 impl AuditDropReason {
-    pub const ALL: [Self; 4] =
-        [Self::RateLimited, Self::StoreUnavailable, Self::Evicted, Self::FileUnwritable];
+    pub const ALL: [Self; 4] = [
+        Self::RateLimited,
+        Self::StoreUnavailable,
+        Self::Evicted,
+        Self::FileUnwritable,
+    ];
 }
 
 /// Adds `entries` to the metric of dropped audit entries.

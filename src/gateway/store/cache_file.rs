@@ -52,14 +52,22 @@ pub(crate) struct SavedCopy {
 impl StoreCacheConfig {
     /// Reads the copy, and returns it with the time at which it expires, in Unix seconds.
     pub(crate) fn load(&self, now_s: u64) -> Result<(StoreExport, u64), CacheFileError> {
-        let failed = |source| CacheFileError::Read { path: self.path.clone(), source };
+        let failed = |source| CacheFileError::Read {
+            path: self.path.clone(),
+            source,
+        };
         if fs::metadata(&self.path).map_err(failed)?.len() > MAX_FILE_BYTES {
             return Err(CacheFileError::TooLarge);
         }
         let text = fs::read_to_string(&self.path).map_err(failed)?;
-        let (export, created_s) = StoreExport::from_cache_text(&text).map_err(CacheFileError::Format)?;
+        let (export, created_s) =
+            StoreExport::from_cache_text(&text).map_err(CacheFileError::Format)?;
         let expires_s = created_s.saturating_add(self.max_age.as_secs());
-        if now_s < expires_s { Ok((export, expires_s)) } else { Err(CacheFileError::Expired) }
+        if now_s < expires_s {
+            Ok((export, expires_s))
+        } else {
+            Err(CacheFileError::Expired)
+        }
     }
 
     /// Atomically replaces the file, unless `saved` shows that it is up to date.
@@ -73,10 +81,16 @@ impl StoreCacheConfig {
     ) -> Result<SavedCopy, CacheFileError> {
         let text = export.to_text(now_s);
         let mut hasher = DefaultHasher::new();
-        text.split_once('\n').map(|(_, rows)| rows).hash(&mut hasher);
-        let copy = SavedCopy { rows_hash: hasher.finish(), created_s: now_s };
+        text.split_once('\n')
+            .map(|(_, rows)| rows)
+            .hash(&mut hasher);
+        let copy = SavedCopy {
+            rows_hash: hasher.finish(),
+            created_s: now_s,
+        };
         let is_unchanged = copy.rows_hash == saved.rows_hash;
-        let is_recent = now_s.abs_diff(saved.created_s) < self.max_age.as_secs() / REWRITES_PER_MAX_AGE;
+        let is_recent =
+            now_s.abs_diff(saved.created_s) < self.max_age.as_secs() / REWRITES_PER_MAX_AGE;
         if is_unchanged && is_recent && self.path.exists() {
             return Ok(saved);
         }

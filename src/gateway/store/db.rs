@@ -27,7 +27,8 @@ use tracing::debug;
 use warren_identity::owner_only_file;
 
 use crate::{
-    Result, Revocation, RevocationJournal, StoreError, StoreLocation, clock::now_s, location::PostgresUrl,
+    Result, Revocation, RevocationJournal, StoreError, StoreLocation, clock::now_s,
+    location::PostgresUrl,
 };
 
 mod batched_fsync;
@@ -58,12 +59,15 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Begins a PostgreSQL transaction under a global lock, so that writes run one at a time as on SQLite. Reads
 /// then stay valid until the commit, and sequence numbers increase in commit order. The lock ID is arbitrary.
-const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
+const BEGIN_WRITE: &str =
+    "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
 const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
 /// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that is
 /// starting or stopping; and a statement, lock or transaction timeout.
-const UNAVAILABLE_SQLSTATES: [&str; 7] = ["53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03"];
+const UNAVAILABLE_SQLSTATES: [&str; 7] = [
+    "53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03",
+];
 /// The SQLSTATE codes `read_only_sql_transaction` and `disk_full`.
 const READ_ONLY_SQLSTATES: [&str; 2] = ["25006", "53100"];
 /// `SQLITE_READONLY`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`. A full or read-only disk causes
@@ -133,8 +137,12 @@ pub(crate) struct Transaction {
 impl StoreError {
     /// Whether the database refused a write because it is read-only or out of disk space.
     pub fn is_read_only(&self) -> bool {
-        let Self::Unavailable { source, .. } = self else { return false };
-        source.downcast_ref::<sqlx::Error>().is_some_and(is_read_only)
+        let Self::Unavailable { source, .. } = self else {
+            return false;
+        };
+        source
+            .downcast_ref::<sqlx::Error>()
+            .is_some_and(is_read_only)
     }
 }
 
@@ -142,19 +150,29 @@ impl Database {
     /// Creates the connection pool, without connecting.
     pub(crate) fn new(location: &StoreLocation) -> Result<Self> {
         let pool = match location {
-            StoreLocation::Sqlite(path) => DatabasePool::Sqlite(sqlite::pool(path), Wal::for_database(path)),
+            StoreLocation::Sqlite(path) => {
+                DatabasePool::Sqlite(sqlite::pool(path), Wal::for_database(path))
+            }
             StoreLocation::Postgres(url) => {
                 let pool = postgres::pool(url).map_err(|error| open_error(location, error))?;
                 DatabasePool::Postgres(pool, Arc::new(url.clone()))
             }
         };
-        Ok(Self { pool, fallback: Arc::default(), journal: RevocationJournal::default() })
+        Ok(Self {
+            pool,
+            fallback: Arc::default(),
+            journal: RevocationJournal::default(),
+        })
     }
 
     /// Returns a handle that reads a SQLite file without writing to its directory.
     pub(crate) fn for_unwritable_sqlite(path: &Path) -> Self {
         let pool = DatabasePool::Sqlite(sqlite::read_only_pool(path), Wal::for_database(path));
-        Self { pool, fallback: Arc::default(), journal: RevocationJournal::default() }
+        Self {
+            pool,
+            fallback: Arc::default(),
+            journal: RevocationJournal::default(),
+        }
     }
 
     /// Checks that the database accepts connections. Creates a SQLite file if there is none.
@@ -165,9 +183,11 @@ impl Database {
         };
         connected.map_err(|error| open_error(location, error))?;
         match &self.pool {
-            DatabasePool::Sqlite(pool, _) => {
-                pool.acquire().await.map(drop).map_err(|error| open_error(location, error))
-            }
+            DatabasePool::Sqlite(pool, _) => pool
+                .acquire()
+                .await
+                .map(drop)
+                .map_err(|error| open_error(location, error)),
             DatabasePool::Postgres(..) => Ok(()),
         }
     }
@@ -184,14 +204,20 @@ impl Database {
             }
             self.migrate().await.map_err(|error| match error {
                 MigrateError::Execute(error) => open_error(location, error),
-                error => StoreError::Open { path: location.to_string(), source: error.into() },
+                error => StoreError::Open {
+                    path: location.to_string(),
+                    source: error.into(),
+                },
             })
         })
     }
 
     /// Returns a handle to the same pool that always tries the database.
     pub(crate) fn without_fallback(&self) -> Self {
-        Self { fallback: Arc::default(), ..self.clone() }
+        Self {
+            fallback: Arc::default(),
+            ..self.clone()
+        }
     }
 
     pub(crate) const fn journal(&self) -> &RevocationJournal {
@@ -218,14 +244,19 @@ impl Database {
 
     /// Runs a query outside a transaction. Within [`with_cached_reads`], the replica answers it if the
     /// database is unavailable.
-    pub(crate) fn read<'a>(&'a self, statement: &'a Statement) -> BoxFuture<'a, Result<Vec<DbRow>>> {
+    pub(crate) fn read<'a>(
+        &'a self,
+        statement: &'a Statement,
+    ) -> BoxFuture<'a, Result<Vec<DbRow>>> {
         Box::pin(async move {
             let result = match self.acquire(statement.operation()).await {
                 Ok(mut connection) => connection.fetch_rows(statement).await,
                 Err(error) => Err(error),
             };
             let error = match result {
-                Err(error @ StoreError::Unavailable { .. }) if CACHED_READS.try_with(|()| ()).is_ok() => {
+                Err(error @ StoreError::Unavailable { .. })
+                    if CACHED_READS.try_with(|()| ()).is_ok() =>
+                {
                     error
                 }
                 result => return result,
@@ -237,7 +268,11 @@ impl Database {
             replica.fetch_rows(statement).await.map_err(|cause| {
                 let operation = statement.operation();
                 let cause = &cause as &dyn Error;
-                debug!(operation, error = cause, "failed to read the local copy of the store");
+                debug!(
+                    operation,
+                    error = cause,
+                    "failed to read the local copy of the store"
+                );
                 error
             })
         })
@@ -252,7 +287,10 @@ impl Database {
         } else {
             "UPDATE change_counter SET number = number"
         };
-        self.acquire(operation).await?.execute_raw(operation, text).await
+        self.acquire(operation)
+            .await?
+            .execute_raw(operation, text)
+            .await
     }
 
     /// Closes the connections that are not in use. Returns the number that remain open.
@@ -263,7 +301,10 @@ impl Database {
         }
     }
 
-    pub(crate) fn acquire(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
+    pub(crate) fn acquire(
+        &self,
+        operation: &'static str,
+    ) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
             if self.is_down() {
                 let kind = match self.is_sqlite() {
@@ -275,7 +316,9 @@ impl Database {
             }
             let acquired = match &self.pool {
                 DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
-                DatabasePool::Postgres(pool, url) => postgres::acquire(pool, url).await.map(Either::Right),
+                DatabasePool::Postgres(pool, url) => {
+                    postgres::acquire(pool, url).await.map(Either::Right)
+                }
             };
             let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
             Ok(ConnectionGuard {
@@ -335,9 +378,10 @@ impl Database {
     /// Waits until all committed changes are on disk. PostgreSQL already guarantees that on commit.
     pub(crate) async fn sync_to_disk(&self, operation: &'static str) -> Result<()> {
         match &self.pool {
-            DatabasePool::Sqlite(_, wal) => {
-                wal.sync().await.map_err(|error| classify_error(operation, error.into()))
-            }
+            DatabasePool::Sqlite(_, wal) => wal
+                .sync()
+                .await
+                .map_err(|error| classify_error(operation, error.into())),
             DatabasePool::Postgres(..) => Ok(()),
         }
     }
@@ -351,11 +395,20 @@ impl Database {
 }
 
 impl Transaction {
-    async fn begin(database: Database, operation: &'static str, begin: &'static str) -> Result<Self> {
+    async fn begin(
+        database: Database,
+        operation: &'static str,
+        begin: &'static str,
+    ) -> Result<Self> {
         let mut guard = database.acquire(operation).await?;
         guard.in_transaction = true;
         guard.execute_raw(operation, begin).await?;
-        Ok(Self { guard, database, operation, revocations: Vec::new() })
+        Ok(Self {
+            guard,
+            database,
+            operation,
+            revocations: Vec::new(),
+        })
     }
 
     pub(crate) async fn commit(mut self) -> Result<()> {
@@ -382,7 +435,9 @@ impl Transaction {
     /// Commits a change to data that gateways cache, and notifies them.
     pub(crate) async fn commit_and_notify(mut self) -> Result<()> {
         let operation = self.operation;
-        sql(operation, "UPDATE change_counter SET number = number + 1").execute(&mut self).await?;
+        sql(operation, "UPDATE change_counter SET number = number + 1")
+            .execute(&mut self)
+            .await?;
         if !self.database.is_sqlite() {
             // PostgreSQL delivers the notification only if the transaction commits.
             sql(operation, "SELECT pg_notify($1, '') IS NULL AS sent")
@@ -395,7 +450,11 @@ impl Transaction {
 
     /// Like [`Self::commit_and_notify`], but rolls back if nothing has `changed`.
     pub(crate) async fn commit_and_notify_if(self, changed: bool) -> Result<()> {
-        if changed { self.commit_and_notify().await } else { self.rollback().await }
+        if changed {
+            self.commit_and_notify().await
+        } else {
+            self.rollback().await
+        }
     }
 
     pub(crate) async fn rollback(self) -> Result<()> {
@@ -429,17 +488,24 @@ impl Transaction {
 
 impl ConnectionGuard {
     /// Returns the number of affected rows.
-    pub(crate) fn execute<'a>(&'a mut self, statement: &'a Statement) -> BoxFuture<'a, Result<u64>> {
+    pub(crate) fn execute<'a>(
+        &'a mut self,
+        statement: &'a Statement,
+    ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let operation = statement.operation();
             let limit = self.timeout;
             let result = match self.start_statement(operation)? {
-                Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
-                    .await
-                    .map(|result| result.rows_affected()),
-                Either::Right(conn) => with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
-                    .await
-                    .map(|result| result.rows_affected()),
+                Either::Left(conn) => {
+                    with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
+                        .await
+                        .map(|result| result.rows_affected())
+                }
+                Either::Right(conn) => {
+                    with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
+                        .await
+                        .map(|result| result.rows_affected())
+                }
             };
             self.finish_statement(operation, result)
         })
@@ -453,25 +519,37 @@ impl ConnectionGuard {
             let operation = statement.operation();
             let limit = self.timeout;
             let result = match self.start_statement(operation)? {
-                Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
-                    .await
-                    .map(|rows| rows.into_iter().map(DbRow::Sqlite).collect()),
-                Either::Right(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
-                    .await
-                    .map(|rows| rows.into_iter().map(DbRow::Postgres).collect()),
+                Either::Left(conn) => {
+                    with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
+                        .await
+                        .map(|rows| rows.into_iter().map(DbRow::Sqlite).collect())
+                }
+                Either::Right(conn) => {
+                    with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
+                        .await
+                        .map(|rows| rows.into_iter().map(DbRow::Postgres).collect())
+                }
             };
             self.finish_statement(operation, result)
         })
     }
 
     /// Runs SQL without parameters and without preparing it.
-    fn execute_raw<'a>(&'a mut self, operation: &'static str, text: &'a str) -> BoxFuture<'a, Result<()>> {
+    fn execute_raw<'a>(
+        &'a mut self,
+        operation: &'static str,
+        text: &'a str,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let limit = self.timeout;
             let command = sqlx::raw_sql(AssertSqlSafe(text));
             let result = match self.start_statement(operation)? {
-                Either::Left(conn) => with_timeout(limit, command.execute(&mut **conn)).await.map(drop),
-                Either::Right(conn) => with_timeout(limit, command.execute(&mut **conn)).await.map(drop),
+                Either::Left(conn) => with_timeout(limit, command.execute(&mut **conn))
+                    .await
+                    .map(drop),
+                Either::Right(conn) => with_timeout(limit, command.execute(&mut **conn))
+                    .await
+                    .map(drop),
             };
             self.finish_statement(operation, result)
         })
@@ -479,10 +557,16 @@ impl ConnectionGuard {
 
     fn start_statement(&mut self, operation: &'static str) -> Result<&mut AnyPoolConnection> {
         self.in_flight = true;
-        self.connection.as_mut().ok_or_else(|| classify_error(operation, sqlx::Error::PoolClosed))
+        self.connection
+            .as_mut()
+            .ok_or_else(|| classify_error(operation, sqlx::Error::PoolClosed))
     }
 
-    fn finish_statement<T>(&mut self, operation: &'static str, result: sqlx::Result<T>) -> Result<T> {
+    fn finish_statement<T>(
+        &mut self,
+        operation: &'static str,
+        result: sqlx::Result<T>,
+    ) -> Result<T> {
         // The connection is reusable after any response from the database, even an error.
         self.in_flight = !matches!(result, Ok(_) | Err(sqlx::Error::Database(_)));
         result.map_err(|error| classify_error(operation, error))
@@ -501,7 +585,10 @@ impl Drop for ConnectionGuard {
     }
 }
 
-async fn with_timeout<T>(limit: Duration, future: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
+async fn with_timeout<T>(
+    limit: Duration,
+    future: impl Future<Output = sqlx::Result<T>>,
+) -> sqlx::Result<T> {
     let timed_out = |_| {
         let message = format!("query timed out after {}s", limit.as_secs());
         sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
@@ -519,14 +606,19 @@ pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> St
                 source: io::Error::new(io::ErrorKind::TimedOut, message).into(),
             }
         }
-        source if is_unavailable(&source) => StoreError::Unavailable { operation, source: source.into() },
+        source if is_unavailable(&source) => StoreError::Unavailable {
+            operation,
+            source: source.into(),
+        },
         source => StoreError::Database { operation, source },
     }
 }
 
 /// Replaces an error from rustls with what is wrong with the certificate and which setting helps.
 fn reword_tls_error(error: sqlx::Error) -> sqlx::Error {
-    let Some(failure) = warren_net::tls::TlsFailure::find(&error) else { return error };
+    let Some(failure) = warren_net::tls::TlsFailure::find(&error) else {
+        return error;
+    };
     sqlx::Error::Tls(format!("{failure}{}", failure.strict_ca_advice("sslrootcert")).into())
 }
 
@@ -534,8 +626,9 @@ pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::PoolClosed => true,
         sqlx::Error::Database(cause) => {
-            cause.code().is_some_and(|code| code.starts_with("08") || UNAVAILABLE_SQLSTATES.contains(&&*code))
-                || is_read_only(error)
+            cause.code().is_some_and(|code| {
+                code.starts_with("08") || UNAVAILABLE_SQLSTATES.contains(&&*code)
+            }) || is_read_only(error)
         }
         _ => false,
     }
@@ -550,7 +643,8 @@ fn is_read_only(error: &sqlx::Error) -> bool {
                 return READ_ONLY_SQLSTATES.contains(&&*code);
             }
             // The low byte of an extended result code is the primary result code.
-            code.parse::<u32>().is_ok_and(|code| READ_ONLY_SQLITE_CODES.contains(&(code & 0xff)))
+            code.parse::<u32>()
+                .is_ok_and(|code| READ_ONLY_SQLITE_CODES.contains(&(code & 0xff)))
         }),
         _ => false,
     }
@@ -560,8 +654,14 @@ fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
     let path = location.to_string();
     let error = reword_tls_error(error);
     match is_unavailable(&error) {
-        true => StoreError::OpenUnavailable { path, source: error },
-        false => StoreError::Open { path, source: error.into() },
+        true => StoreError::OpenUnavailable {
+            path,
+            source: error,
+        },
+        false => StoreError::Open {
+            path,
+            source: error.into(),
+        },
     }
 }
 
@@ -569,7 +669,9 @@ async fn close_idle<D: sqlx::Database>(pool: &Pool<D>) -> u32 {
     // A connection returns to the pool in a task of its own, shortly after its last statement.
     tokio::time::sleep(Duration::from_millis(20)).await;
     for _ in 0..pool.size() {
-        let Some(connection) = pool.try_acquire() else { break };
+        let Some(connection) = pool.try_acquire() else {
+            break;
+        };
         // The connection is gone whether or not it closes cleanly.
         drop(timeout(RESPONSE_TIMEOUT, connection.close()).await);
     }
@@ -592,9 +694,17 @@ mod tests {
         let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_env_filter("sqlx::pool::acquire=debug");
-        let _guard = tracing::subscriber::set_default(subscriber.with_writer(log.reopen().unwrap()).finish());
+        let _guard = tracing::subscriber::set_default(
+            subscriber.with_writer(log.reopen().unwrap()).finish(),
+        );
         let options = pool_options::<Sqlite>().acquire_slow_threshold(Duration::ZERO);
-        options.connect("sqlite::memory:").await.unwrap().acquire().await.unwrap();
+        options
+            .connect("sqlite::memory:")
+            .await
+            .unwrap()
+            .acquire()
+            .await
+            .unwrap();
         let log = std::fs::read_to_string(log.path()).unwrap();
         assert!(log.contains("DEBUG") && !log.contains("WARN"), "{log}");
     }
@@ -602,11 +712,17 @@ mod tests {
     #[test]
     fn unavailable_database_is_distinguished_from_rejection() {
         let classify = |error| classify_error("list groups", error);
-        assert!(matches!(classify(sqlx::Error::PoolTimedOut), StoreError::Unavailable { .. }));
+        assert!(matches!(
+            classify(sqlx::Error::PoolTimedOut),
+            StoreError::Unavailable { .. }
+        ));
         assert!(matches!(
             classify(sqlx::Error::Io(io::ErrorKind::BrokenPipe.into())),
             StoreError::Unavailable { .. }
         ));
-        assert!(matches!(classify(sqlx::Error::RowNotFound), StoreError::Database { .. }));
+        assert!(matches!(
+            classify(sqlx::Error::RowNotFound),
+            StoreError::Database { .. }
+        ));
     }
 }

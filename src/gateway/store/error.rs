@@ -25,9 +25,15 @@ pub enum StoreError {
     TooManyWebhooks { limit: u32 },
     /// The database was unreachable, read-only or full. After a timeout, the statement may still have run.
     #[error("failed to {operation}: the store's database is unavailable")]
-    Unavailable { operation: &'static str, source: Box<dyn std::error::Error + Send + Sync> },
+    Unavailable {
+        operation: &'static str,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error("failed to {operation}: database error")]
-    Database { operation: &'static str, source: sqlx::Error },
+    Database {
+        operation: &'static str,
+        source: sqlx::Error,
+    },
     #[error("the store contains an invalid value for {what}: {found}")]
     Corrupt { what: &'static str, found: String },
     #[error(
@@ -44,7 +50,10 @@ pub enum StoreError {
     #[error("store `{path}` is unavailable")]
     OpenUnavailable { path: String, source: sqlx::Error },
     #[error("failed to open store `{path}`")]
-    Open { path: String, source: Box<dyn std::error::Error + Send + Sync> },
+    Open {
+        path: String,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
 }
 
 /// The result of a store operation.

@@ -70,14 +70,24 @@ const fn table(
     order: &'static str,
     columns: &'static [(&'static str, ColumnType)],
 ) -> TableSchema {
-    TableSchema { name, order, columns, has_sequence: false }
+    TableSchema {
+        name,
+        order,
+        columns,
+        has_sequence: false,
+    }
 }
 
 const fn auto_increment_table(
     name: &'static str,
     columns: &'static [(&'static str, ColumnType)],
 ) -> TableSchema {
-    TableSchema { name, order: "number", columns, has_sequence: true }
+    TableSchema {
+        name,
+        order: "number",
+        columns,
+        has_sequence: true,
+    }
 }
 
 static TABLES: [TableSchema; 22] = [
@@ -178,7 +188,10 @@ static TABLES: [TableSchema; 22] = [
             ("allow_relay", Number),
         ],
     ),
-    auto_increment_table("revocations", &[("number", Number), ("agent", Text), ("at_s", Number)]),
+    auto_increment_table(
+        "revocations",
+        &[("number", Number), ("agent", Text), ("at_s", Number)],
+    ),
     auto_increment_table(
         "revoked_credentials",
         &[
@@ -205,7 +218,12 @@ static TABLES: [TableSchema; 22] = [
     table(
         "config_entries",
         "group_id, key",
-        &[("group_id", Text), ("key", Text), ("revision", Number), ("entry", Text)],
+        &[
+            ("group_id", Text),
+            ("key", Text),
+            ("revision", Number),
+            ("entry", Text),
+        ],
     ),
     table(
         "config_history",
@@ -231,7 +249,11 @@ static TABLES: [TableSchema; 22] = [
             ("labels", Text),
         ],
     ),
-    table("locks", "id", &[("id", Text), ("tenant", Text), ("record", Text)]),
+    table(
+        "locks",
+        "id",
+        &[("id", Text), ("tenant", Text), ("record", Text)],
+    ),
     table(
         "users",
         "id",
@@ -316,7 +338,11 @@ static TABLES: [TableSchema; 22] = [
             ("creator_name", Text),
         ],
     ),
-    table("lifecycle_states", "group_id", &[("group_id", Text), ("version", Number), ("state", Text)]),
+    table(
+        "lifecycle_states",
+        "group_id",
+        &[("group_id", Text), ("version", Number), ("state", Text)],
+    ),
     table(
         "events",
         "id",
@@ -372,7 +398,13 @@ static TABLES: [TableSchema; 22] = [
 static CACHED_GATEWAYS: TableSchema = table(
     "gateways",
     "id",
-    &[("id", Text), ("url", Text), ("address", Text), ("version", Text), ("last_seen_s", Number)],
+    &[
+        ("id", Text),
+        ("url", Text),
+        ("address", Text),
+        ("version", Text),
+        ("last_seen_s", Number),
+    ],
 );
 
 /// The tables in a gateway's local copy of the store.
@@ -406,9 +438,19 @@ const EPHEMERAL_TABLES: [&str; 7] = [
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum ExportLine {
-    Head { format: String, version: u32, warren_version: String, created_s: u64 },
-    Row { table: String, row: Map<String, Json> },
-    End { end: EndMarker },
+    Head {
+        format: String,
+        version: u32,
+        warren_version: String,
+        created_s: u64,
+    },
+    Row {
+        table: String,
+        row: Map<String, Json>,
+    },
+    End {
+        end: EndMarker,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -425,7 +467,11 @@ impl Store {
     /// Like [`Self::export`], with the tables that a gateway needs during an outage.
     pub(crate) async fn export_for_cache(&self) -> Result<StoreExport> {
         let mut export = self.export_tables(cached_tables()).await?;
-        for (_, row) in export.rows.iter_mut().filter(|(table, _)| table.name == CACHED_GATEWAYS.name) {
+        for (_, row) in export
+            .rows
+            .iter_mut()
+            .filter(|(table, _)| table.name == CACHED_GATEWAYS.name)
+        {
             row.pop();
             row.push(SqlValue::Number(Some(0)));
         }
@@ -437,7 +483,10 @@ impl Store {
         let mut tx = self.database.begin_export(op).await?;
         let mut rows = Vec::new();
         for table in tables {
-            let found = table.select_statement(op).fetch_all(&mut tx, |row| table.read_row(row)).await?;
+            let found = table
+                .select_statement(op)
+                .fetch_all(&mut tx, |row| table.read_row(row))
+                .await?;
             rows.extend(found.into_iter().map(|row| (table, row)));
         }
         tx.rollback().await?;
@@ -462,8 +511,13 @@ impl Store {
         for (table, row) in &export.rows {
             table.insert_statement(op, row).execute(&mut tx).await?;
         }
-        sql(op, "UPDATE change_counter SET number = number + 1").execute(&mut tx).await?;
-        for table in TABLES.iter().filter(|table| table.has_sequence && !self.database.is_sqlite()) {
+        sql(op, "UPDATE change_counter SET number = number + 1")
+            .execute(&mut tx)
+            .await?;
+        for table in TABLES
+            .iter()
+            .filter(|table| table.has_sequence && !self.database.is_sqlite())
+        {
             advance_sequence(&mut tx, op, table.name).await?;
         }
         tx.commit().await
@@ -481,18 +535,29 @@ async fn advance_sequence(tx: &mut Transaction, op: &'static str, table: &str) -
 
 impl TableSchema {
     fn select_statement(&self, op: &'static str) -> Statement {
-        sql(op, format!("SELECT {} FROM {} ORDER BY {}", self.column_list(), self.name, self.order))
+        sql(
+            op,
+            format!(
+                "SELECT {} FROM {} ORDER BY {}",
+                self.column_list(),
+                self.name,
+                self.order
+            ),
+        )
     }
 
     fn insert_statement(&self, op: &'static str, row: &[SqlValue]) -> Statement {
-        let placeholders: Vec<String> = (1..=self.columns.len()).map(|index| format!("${index}")).collect();
+        let placeholders: Vec<String> = (1..=self.columns.len())
+            .map(|index| format!("${index}"))
+            .collect();
         let text = format!(
             "INSERT INTO {} ({}) VALUES ({})",
             self.name,
             self.column_list(),
             placeholders.join(", ")
         );
-        row.iter().fold(sql(op, text), |insert, value| insert.bind(value.clone()))
+        row.iter()
+            .fold(sql(op, text), |insert, value| insert.bind(value.clone()))
     }
 
     fn column_list(&self) -> String {
@@ -517,7 +582,11 @@ impl TableSchema {
             SqlValue::Number(number) => Json::from(*number),
             SqlValue::Bytes(bytes) => Json::from(STANDARD.encode(bytes)),
         };
-        self.columns.iter().zip(row).map(|((name, _), value)| ((*name).to_owned(), cell(value))).collect()
+        self.columns
+            .iter()
+            .zip(row)
+            .map(|((name, _), value)| ((*name).to_owned(), cell(value)))
+            .collect()
     }
 
     fn row_from_json(
@@ -536,12 +605,20 @@ impl TableSchema {
                 (Text, Json::Null) => SqlValue::Text(None),
                 (Text, Json::String(text)) => SqlValue::Text(Some(text)),
                 (Number, Json::Null) => SqlValue::Number(None),
-                (Number, Json::Number(number)) => SqlValue::Number(Some(number.as_i64().ok_or_else(wrong)?)),
-                (Bytes, Json::String(text)) => SqlValue::Bytes(STANDARD.decode(text).map_err(|_| wrong())?),
+                (Number, Json::Number(number)) => {
+                    SqlValue::Number(Some(number.as_i64().ok_or_else(wrong)?))
+                }
+                (Bytes, Json::String(text)) => {
+                    SqlValue::Bytes(STANDARD.decode(text).map_err(|_| wrong())?)
+                }
                 _ => return Err(wrong()),
             })
         };
-        let values = self.columns.iter().map(value).collect::<Result<_, ExportFormatError>>()?;
+        let values = self
+            .columns
+            .iter()
+            .map(value)
+            .collect::<Result<_, ExportFormatError>>()?;
         match row.keys().next() {
             Some(extra) => Err(invalid("unknown", extra)),
             None => Ok(values),
@@ -570,9 +647,15 @@ impl StoreExport {
             table: table.name.to_owned(),
             row: table.row_to_json(row),
         });
-        let end = ExportLine::End { end: EndMarker { rows: self.rows.len() } };
+        let end = ExportLine::End {
+            end: EndMarker {
+                rows: self.rows.len(),
+            },
+        };
         let lines = std::iter::once(head).chain(rows).chain([end]);
-        lines.map(|line| serde_json::to_string(&line).unwrap_or_default() + "\n").collect()
+        lines
+            .map(|line| serde_json::to_string(&line).unwrap_or_default() + "\n")
+            .collect()
     }
 
     /// Parses and validates an export.
@@ -591,17 +674,33 @@ impl StoreExport {
 
     /// Returns one `INSERT` statement per row.
     pub(crate) fn to_inserts(&self) -> Vec<Statement> {
-        self.rows.iter().map(|(table, row)| table.insert_statement("copy the store", row)).collect()
+        self.rows
+            .iter()
+            .map(|(table, row)| table.insert_statement("copy the store", row))
+            .collect()
     }
 
-    fn parse(text: &str, tables: &[&'static TableSchema]) -> Result<(Self, u64), ExportFormatError> {
-        let mut lines = text.lines().enumerate().map(|(number, line)| (number + 1, line));
-        let head = lines.next().and_then(|(_, line)| serde_json::from_str(line).ok());
+    fn parse(
+        text: &str,
+        tables: &[&'static TableSchema],
+    ) -> Result<(Self, u64), ExportFormatError> {
+        let mut lines = text
+            .lines()
+            .enumerate()
+            .map(|(number, line)| (number + 1, line));
+        let head = lines
+            .next()
+            .and_then(|(_, line)| serde_json::from_str(line).ok());
         let created_s = match head {
-            Some(ExportLine::Head { format, version: VERSION, created_s, .. }) if format == FORMAT => {
-                created_s
-            }
-            Some(ExportLine::Head { format, version, .. }) if format == FORMAT => {
+            Some(ExportLine::Head {
+                format,
+                version: VERSION,
+                created_s,
+                ..
+            }) if format == FORMAT => created_s,
+            Some(ExportLine::Head {
+                format, version, ..
+            }) if format == FORMAT => {
                 return Err(ExportFormatError::Version { found: version });
             }
             _ => return Err(ExportFormatError::MissingHeader),
@@ -615,9 +714,14 @@ impl StoreExport {
                     let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
                     rows.push((table, table.row_from_json(row, line)?));
                 }
-                ExportLine::End { end } if end.rows == rows.len() => return Ok((Self { rows }, created_s)),
+                ExportLine::End { end } if end.rows == rows.len() => {
+                    return Ok((Self { rows }, created_s));
+                }
                 ExportLine::End { end } => {
-                    return Err(ExportFormatError::Count { expected: end.rows, found: rows.len() });
+                    return Err(ExportFormatError::Count {
+                        expected: end.rows,
+                        found: rows.len(),
+                    });
                 }
                 ExportLine::Head { .. } => return Err(wrong("duplicate header line".to_owned())),
             }
@@ -632,8 +736,12 @@ mod tests {
 
     fn settings_export(rows: &[(&str, &str)]) -> StoreExport {
         let text = |text: &&str| SqlValue::Text(Some((*text).to_owned()));
-        let rows = rows.iter().map(|(key, value)| (&TABLES[0], vec![text(key), text(value)]));
-        StoreExport { rows: rows.collect() }
+        let rows = rows
+            .iter()
+            .map(|(key, value)| (&TABLES[0], vec![text(key), text(value)]));
+        StoreExport {
+            rows: rows.collect(),
+        }
     }
 
     #[test]
@@ -650,16 +758,33 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         let read = |lines: &[&str]| StoreExport::from_text(&lines.join("\n")).unwrap_err();
         assert_eq!(read(&lines[..3]), ExportFormatError::Truncated);
-        assert_eq!(read(&[lines[0], lines[1], lines[3]]), ExportFormatError::Count { expected: 2, found: 1 });
+        assert_eq!(
+            read(&[lines[0], lines[1], lines[3]]),
+            ExportFormatError::Count {
+                expected: 2,
+                found: 1
+            }
+        );
         assert_eq!(read(&lines[1..]), ExportFormatError::MissingHeader);
-        assert_eq!(StoreExport::from_text("").unwrap_err(), ExportFormatError::MissingHeader);
+        assert_eq!(
+            StoreExport::from_text("").unwrap_err(),
+            ExportFormatError::MissingHeader
+        );
         let newer = text.replacen("\"version\":1", "\"version\":2", 1);
-        assert_eq!(StoreExport::from_text(&newer).unwrap_err(), ExportFormatError::Version { found: 2 });
-        for (from, to) in
-            [("\"value\":\"1\"", "\"value\":1"), ("\"key\"", "\"kez\""), ("settings", "setting")]
-        {
+        assert_eq!(
+            StoreExport::from_text(&newer).unwrap_err(),
+            ExportFormatError::Version { found: 2 }
+        );
+        for (from, to) in [
+            ("\"value\":\"1\"", "\"value\":1"),
+            ("\"key\"", "\"kez\""),
+            ("settings", "setting"),
+        ] {
             let error = StoreExport::from_text(&text.replacen(from, to, 1)).unwrap_err();
-            assert!(matches!(error, ExportFormatError::InvalidLine { line: 2, .. }), "{error}");
+            assert!(
+                matches!(error, ExportFormatError::InvalidLine { line: 2, .. }),
+                "{error}"
+            );
         }
     }
 
@@ -674,12 +799,23 @@ mod tests {
             "SELECT m.name || '.' || c.name AS column_name FROM sqlite_master m, pragma_table_info(m.name) c \
              WHERE m.type = 'table' AND m.name NOT LIKE 'sqlite_%' AND m.name NOT LIKE '_sqlx_%'",
         );
-        let mut found = listed.fetch_all(&store.database, |row| row.text("column_name")).await.unwrap();
-        found.retain(|column| !EPHEMERAL_TABLES.iter().any(|table| column.starts_with(&format!("{table}."))));
+        let mut found = listed
+            .fetch_all(&store.database, |row| row.text("column_name"))
+            .await
+            .unwrap();
+        found.retain(|column| {
+            !EPHEMERAL_TABLES
+                .iter()
+                .any(|table| column.starts_with(&format!("{table}.")))
+        });
         found.sort();
         let known = |table: &TableSchema| {
             let name = table.name;
-            table.columns.iter().map(move |(column, _)| format!("{name}.{column}")).collect::<Vec<_>>()
+            table
+                .columns
+                .iter()
+                .map(move |(column, _)| format!("{name}.{column}"))
+                .collect::<Vec<_>>()
         };
         let mut known: Vec<String> = TABLES.iter().flat_map(known).collect();
         known.sort();

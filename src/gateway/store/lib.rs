@@ -99,7 +99,8 @@ impl Store {
 
     fn listen_for_changes(&self, location: &StoreLocation) {
         if let StoreLocation::Postgres(url) = location {
-            self.change_listener.start(url.clone(), ListenerTimeouts::default());
+            self.change_listener
+                .start(url.clone(), ListenerTimeouts::default());
         }
     }
 

@@ -33,9 +33,9 @@ impl FromStr for StoreLocation {
             return text.parse().map(Self::Postgres);
         }
         match text.strip_prefix("sqlite:") {
-            Some(path) if !path.is_empty() => {
-                Ok(Self::Sqlite(PathBuf::from(path.strip_prefix("//").unwrap_or(path))))
-            }
+            Some(path) if !path.is_empty() => Ok(Self::Sqlite(PathBuf::from(
+                path.strip_prefix("//").unwrap_or(path),
+            ))),
             // A mistyped database URL may contain a password.
             _ => Err(StoreUrlError::Store(match text.split_once("://") {
                 Some((scheme, _)) => format!("{scheme}://…"),

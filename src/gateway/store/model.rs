@@ -20,7 +20,9 @@ mod webhook;
 
 pub use audit_entry::{AuditFilter, AuditRecord};
 pub use caller::{CallerRecord, ResourceGrant};
-pub use dedicated_port::{DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome};
+pub use dedicated_port::{
+    DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome,
+};
 pub use idempotency::{IdempotencyState, IdempotentRequest};
 pub use lifecycle_event::{
     EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
@@ -31,7 +33,8 @@ pub use revocation::{Credential, Revocation};
 pub use scope::{GroupRef, Scope, ScopeLevel};
 pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};
 pub use webhook::{
-    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, WebhookChange, WebhookRecord,
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, WebhookChange,
+    WebhookRecord,
 };
 
 /// A tenant, which owns groups.
@@ -47,7 +50,13 @@ pub struct CustomerRecord {
 impl CustomerRecord {
     /// Creates a customer without metadata.
     pub fn new(id: CustomerId, name: Name, created_s: u64) -> Self {
-        Self { id, name, created_s, metadata: Metadata::default(), quotas: Quotas::default() }
+        Self {
+            id,
+            name,
+            created_s,
+            metadata: Metadata::default(),
+            quotas: Quotas::default(),
+        }
     }
 }
 
@@ -84,7 +93,10 @@ pub struct CustomerRef {
 
 impl From<CustomerRecord> for CustomerRef {
     fn from(customer: CustomerRecord) -> Self {
-        Self { id: customer.id, name: customer.name }
+        Self {
+            id: customer.id,
+            name: customer.name,
+        }
     }
 }
 
@@ -113,7 +125,9 @@ impl GroupRecord {
     }
 
     pub fn belongs_to(&self, customer: CustomerId) -> bool {
-        self.customer.as_ref().is_some_and(|owner| owner.id == customer)
+        self.customer
+            .as_ref()
+            .is_some_and(|owner| owner.id == customer)
     }
 }
 
@@ -243,7 +257,8 @@ impl AgentRecord {
     /// Whether the agent may use the gateway's relay before it is a member of its group, because its token
     /// allows that or an admin has approved it.
     pub fn may_join_by_relay(&self) -> bool {
-        self.is_admitted() && (self.allow_relay || matches!(self.approval, Approval::Approved { .. }))
+        self.is_admitted()
+            && (self.allow_relay || matches!(self.approval, Approval::Approved { .. }))
     }
 
     /// Whether the agent is neither revoked nor awaiting approval.
@@ -298,7 +313,9 @@ pub enum EnrollRejection {
     AgentRevoked,
     #[error("the identity of agent {0} was cloned; an admin must stop the copy and clear the flag")]
     AgentCloned(AgentId),
-    #[error("too many agents in this group are pending approval ({0}); approve or revoke some of them first")]
+    #[error(
+        "too many agents in this group are pending approval ({0}); approve or revoke some of them first"
+    )]
     TooManyPending(u32),
 }
 
@@ -420,8 +437,14 @@ mod tests {
         assert_eq!(token.state(3, 99), TokenState::Active);
         assert_eq!(token.state(3, 100), TokenState::Expired);
         assert_eq!(token.state(4, 100), TokenState::Rotated);
-        let revoked = TokenRecord { revoked_s: Some(1), ..token.clone() };
+        let revoked = TokenRecord {
+            revoked_s: Some(1),
+            ..token.clone()
+        };
         assert_eq!(revoked.state(4, 100), TokenState::Revoked);
-        assert_eq!(TokenRecord { uses: 2, ..token }.state(3, 99), TokenState::Exhausted);
+        assert_eq!(
+            TokenRecord { uses: 2, ..token }.state(3, 99),
+            TokenState::Exhausted
+        );
     }
 }

@@ -106,12 +106,20 @@ impl Store {
             let store = Self::new(Database::new(location)?);
             match store.database.connect_and_migrate(location).await {
                 Ok(()) => {}
-                Err(error @ (StoreError::Unavailable { .. } | StoreError::OpenUnavailable { .. })) => {
+                Err(
+                    error @ (StoreError::Unavailable { .. } | StoreError::OpenUnavailable { .. }),
+                ) => {
                     if let Err(cause) = store.load_replica(location, cache).await {
-                        warn!(error = &cause as &dyn Error, "cannot start from a local copy of the store");
+                        warn!(
+                            error = &cause as &dyn Error,
+                            "cannot start from a local copy of the store"
+                        );
                         return Err(error);
                     }
-                    warn!(error = &error as &dyn Error, "starting from a local copy of the store");
+                    warn!(
+                        error = &error as &dyn Error,
+                        "starting from a local copy of the store"
+                    );
                     store.set_down(&error);
                 }
                 Err(error) => return Err(error),
@@ -139,7 +147,8 @@ impl Store {
             StoreLocation::Sqlite(_) => Ok(self.load_replica_from_sqlite(location).await?),
             StoreLocation::Postgres(_) => {
                 let (export, expires_s) = cache.load(now_s())?;
-                self.database.set_replica(Some(Replica::new(export.to_inserts(), expires_s)));
+                self.database
+                    .set_replica(Some(Replica::new(export.to_inserts(), expires_s)));
                 Ok(())
             }
         }
@@ -148,7 +157,9 @@ impl Store {
     /// Copies a SQLite database that cannot be opened for writing. Nothing can change it in that state, so
     /// the replica does not expire.
     async fn load_replica_from_sqlite(&self, location: &StoreLocation) -> Result<()> {
-        let StoreLocation::Sqlite(path) = location else { return Ok(()) };
+        let StoreLocation::Sqlite(path) = location else {
+            return Ok(());
+        };
         // Closing a file releases all of this process's locks on it, so no other connection may be open.
         if self.database.close_idle_connections().await > 0 {
             return Ok(());
@@ -156,11 +167,14 @@ impl Store {
         let file = Self::new(Database::for_unwritable_sqlite(path));
         let export = match file.database.is_migrated().await {
             Ok(true) => file.export_for_cache().await,
-            Ok(false) => Err(StoreError::SchemaMismatch { path: location.to_string() }),
+            Ok(false) => Err(StoreError::SchemaMismatch {
+                path: location.to_string(),
+            }),
             Err(error) => Err(error),
         };
         file.close().await;
-        self.database.set_replica(Some(Replica::new(export?.to_inserts(), u64::MAX)));
+        self.database
+            .set_replica(Some(Replica::new(export?.to_inserts(), u64::MAX)));
         Ok(())
     }
 
@@ -174,13 +188,18 @@ impl Store {
     }
 
     fn set_health(&self, health: StoreHealth) {
-        self.health.send_if_modified(|current| std::mem::replace(current, health.clone()) != health);
+        self.health
+            .send_if_modified(|current| std::mem::replace(current, health.clone()) != health);
     }
 }
 
 impl StoreMonitor {
     /// Probes the database and saves a first copy, so that both are done before the gateway is ready.
-    pub fn start(store: Store, location: StoreLocation, cache: StoreCacheConfig) -> BoxFuture<'static, Self> {
+    pub fn start(
+        store: Store,
+        location: StoreLocation,
+        cache: StoreCacheConfig,
+    ) -> BoxFuture<'static, Self> {
         Box::pin(async move {
             if cache.max_age.is_zero() {
                 // There is usually no such file.
@@ -194,8 +213,13 @@ impl StoreMonitor {
                 needs_migration: is_down,
                 next_write_probe: Instant::now(),
             };
-            let mut refresher =
-                ReplicaRefresher { store, cache, changes, saved: SavedCopy::default(), failed: false };
+            let mut refresher = ReplicaRefresher {
+                store,
+                cache,
+                changes,
+                saved: SavedCopy::default(),
+                failed: false,
+            };
             if !is_down {
                 prober.probe().await;
                 refresher.refresh().await;
@@ -236,7 +260,9 @@ impl StoreProber {
         self.next_write_probe = Instant::now() + WRITE_PROBE_INTERVAL;
         match database.probe_write().await {
             Err(error) if error.is_read_only() => {
-                self.store.set_health(StoreHealth::ReadOnly { error: root_cause(&error) });
+                self.store.set_health(StoreHealth::ReadOnly {
+                    error: root_cause(&error),
+                });
                 // A connection stays read-only after the database or the file system has become writable.
                 database.close_idle_connections().await;
             }
@@ -250,7 +276,10 @@ impl StoreProber {
             database.connect_and_migrate(&self.location).await?;
             self.needs_migration = false;
         }
-        sql("probe the store", "SELECT number FROM change_counter").fetch_rows(database).await.map(drop)
+        sql("probe the store", "SELECT number FROM change_counter")
+            .fetch_rows(database)
+            .await
+            .map(drop)
     }
 
     /// Loads the replica, so that the first caller does not have to wait for that.
@@ -274,8 +303,11 @@ impl ReplicaRefresher {
             }
             let started = Instant::now();
             self.refresh().await;
-            sleep((started.elapsed() * REFRESH_PAUSE_FACTOR).clamp(MIN_REFRESH_PAUSE, MAX_REFRESH_PAUSE))
-                .await;
+            sleep(
+                (started.elapsed() * REFRESH_PAUSE_FACTOR)
+                    .clamp(MIN_REFRESH_PAUSE, MAX_REFRESH_PAUSE),
+            )
+            .await;
             if self.failed {
                 sleep(PROBE_INTERVAL).await;
                 self.changes.mark_changed();
@@ -293,7 +325,10 @@ impl ReplicaRefresher {
         }
         let result = self.copy_store().await;
         if let Some(error) = result.as_ref().err().filter(|_| !self.failed) {
-            warn!(error = error as &dyn Error, "failed to update the local copy of the store, retrying");
+            warn!(
+                error = error as &dyn Error,
+                "failed to update the local copy of the store, retrying"
+            );
         }
         self.failed = result.is_err();
     }

@@ -48,7 +48,10 @@ impl Store {
 
     /// Agent groups.
     pub fn groups(&self) -> groups::GroupRepository<'_> {
-        groups::GroupRepository { db: &self.database, cache: &self.list_caches.groups }
+        groups::GroupRepository {
+            db: &self.database,
+            cache: &self.list_caches.groups,
+        }
     }
 
     /// Each group's signed config, its history, and the record of its site.
@@ -73,7 +76,10 @@ impl Store {
 
     /// Enrolled agents and their revocations.
     pub fn agents(&self) -> agents::AgentRepository<'_> {
-        agents::AgentRepository { db: &self.database, cache: &self.list_caches.agents }
+        agents::AgentRepository {
+            db: &self.database,
+            cache: &self.list_caches.agents,
+        }
     }
 
     /// The record of every credential that was deleted, rotated or revoked.
@@ -114,7 +120,10 @@ impl Store {
     /// Detects changes to the data that gateways cache: revocations, groups, their configs, settings
     /// and the list of gateways.
     pub fn changes(&self) -> changes::ChangeFeed<'_> {
-        changes::ChangeFeed { db: &self.database, listener: &self.change_listener }
+        changes::ChangeFeed {
+            db: &self.database,
+            listener: &self.change_listener,
+        }
     }
 
     /// The gateways that share this store.

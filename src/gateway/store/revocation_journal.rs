@@ -81,7 +81,10 @@ impl RevocationJournal {
             warn!(path = %path.display(), lines = invalid, "ignoring invalid lines in the revocation journal");
         }
         let line_count = (invalid == 0).then_some(lines.len());
-        *self.file.lock().await = Some(JournalFile { path: path.to_owned(), line_count });
+        *self.file.lock().await = Some(JournalFile {
+            path: path.to_owned(),
+            line_count,
+        });
         let mut state = self.state.lock();
         for revocation in lines.iter().flatten() {
             state.insert_saved(revocation);
@@ -99,7 +102,10 @@ impl RevocationJournal {
     pub fn is_revoked(&self, credential: &Credential, now_s: u64) -> bool {
         let first = Revocation::new(credential.clone(), None, 0);
         let state = self.state.lock();
-        let mut own = state.records.range(first..).take_while(|record| record.credential == *credential);
+        let mut own = state
+            .records
+            .range(first..)
+            .take_while(|record| record.credential == *credential);
         own.any(|record| record.effective_s <= now_s)
     }
 
@@ -109,9 +115,17 @@ impl RevocationJournal {
     }
 
     /// Corrects a list of locks that may be out of date. It has those of `tenant`, or all locks.
-    pub(crate) fn correct_locks(&self, stored: Vec<LockRecord>, tenant: Option<Tenant>) -> Vec<LockRecord> {
+    pub(crate) fn correct_locks(
+        &self,
+        stored: Vec<LockRecord>,
+        tenant: Option<Tenant>,
+    ) -> Vec<LockRecord> {
         let state = self.state.lock();
-        let known = state.locks.values().filter(|lock| tenant.is_none() || lock.tenant() == tenant).cloned();
+        let known = state
+            .locks
+            .values()
+            .filter(|lock| tenant.is_none() || lock.tenant() == tenant)
+            .cloned();
         let kept = stored
             .into_iter()
             .filter(|lock| !state.is_unlocked(lock.id) && !state.locks.contains_key(&lock.id));
@@ -139,7 +153,9 @@ impl RevocationJournal {
     /// Returns `false` if the database no longer has that row, in which case reading must start over.
     pub(crate) fn add_rows(&self, rows: Vec<(RowPosition, Option<Revocation>)>) -> bool {
         let mut state = self.state.lock();
-        if state.last_read.is_some() && state.last_read != rows.first().map(|(position, _)| *position) {
+        if state.last_read.is_some()
+            && state.last_read != rows.first().map(|(position, _)| *position)
+        {
             state.last_read = None;
             state.unconfirmed = state.records.clone();
             return false;
@@ -157,13 +173,21 @@ impl RevocationJournal {
     /// Returns up to `limit` revocations that still matter and that the database did not have at the last read.
     pub(crate) fn list_missing(&self, now_s: u64, limit: usize) -> Vec<Revocation> {
         let state = self.state.lock();
-        state.unconfirmed.iter().filter(|record| !record.is_expired(now_s)).take(limit).cloned().collect()
+        state
+            .unconfirmed
+            .iter()
+            .filter(|record| !record.is_expired(now_s))
+            .take(limit)
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn forget_expired(&self, before_s: u64) {
         let mut state = self.state.lock();
         state.records.retain(|record| !record.is_expired(before_s));
-        state.unconfirmed.retain(|record| !record.is_expired(before_s));
+        state
+            .unconfirmed
+            .retain(|record| !record.is_expired(before_s));
         state.unsaved.retain(|record| !record.is_expired(before_s));
     }
 
@@ -183,7 +207,11 @@ impl RevocationJournal {
             Ok(Err(error)) => error.into(),
             Err(error) => error.into(),
         };
-        sampled!(warn, error = &*error, "failed to save the revocation journal, retrying");
+        sampled!(
+            warn,
+            error = &*error,
+            "failed to save the revocation journal, retrying"
+        );
     }
 }
 
@@ -210,7 +238,10 @@ impl JournalState {
 
     fn is_unlocked(&self, id: LockId) -> bool {
         let first = Revocation::new(Credential::Lock(id), None, 0);
-        self.records.range(&first..).next().is_some_and(|record| record.credential == first.credential)
+        self.records
+            .range(&first..)
+            .next()
+            .is_some_and(|record| record.credential == first.credential)
     }
 }
 
@@ -246,7 +277,12 @@ fn format_lines(records: &[Revocation]) -> String {
 }
 
 pub(crate) fn format_line(
-    Revocation { credential, created_ms, effective_s, expires_s }: &Revocation,
+    Revocation {
+        credential,
+        created_ms,
+        effective_s,
+        expires_s,
+    }: &Revocation,
 ) -> String {
     let expires_s = expires_s.map_or_else(|| "-".to_owned(), |at_s| at_s.to_string());
     format!("{created_ms} {effective_s} {expires_s} {credential}\n")
@@ -260,7 +296,12 @@ pub(crate) fn parse_line(line: &str) -> Option<Revocation> {
         "-" => None,
         number => Some(number.parse().ok()?),
     };
-    Some(Revocation { credential: fields.next()?.parse().ok()?, created_ms, effective_s, expires_s })
+    Some(Revocation {
+        credential: fields.next()?.parse().ok()?,
+        created_ms,
+        effective_s,
+        expires_s,
+    })
 }
 
 #[cfg(test)]
@@ -286,12 +327,19 @@ mod tests {
     async fn torn_line_loses_neither_earlier_nor_later_records() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
-        let records = [revocation(1, None), revocation(2, Some(9)), revocation(3, None)];
+        let records = [
+            revocation(1, None),
+            revocation(2, Some(9)),
+            revocation(3, None),
+        ];
         add(&open(&path).await, &records[..2]).await;
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.trim_end()).unwrap();
         add(&open(&path).await, &records[2..]).await;
-        assert_eq!(open(&path).await.list_missing(0, 9), [records[0].clone(), records[2].clone()]);
+        assert_eq!(
+            open(&path).await.list_missing(0, 9),
+            [records[0].clone(), records[2].clone()]
+        );
     }
 
     #[tokio::test]
@@ -310,16 +358,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let journal = open(&path).await;
-        add(&journal, &(1..=9).map(|byte| revocation(byte, Some(5))).collect::<Vec<_>>()).await;
+        add(
+            &journal,
+            &(1..=9)
+                .map(|byte| revocation(byte, Some(5)))
+                .collect::<Vec<_>>(),
+        )
+        .await;
         journal.forget_expired(5);
         add(&journal, &[revocation(10, None)]).await;
-        assert_eq!(open(&path).await.list_missing(0, 99), [revocation(10, None)]);
+        assert_eq!(
+            open(&path).await.list_missing(0, 99),
+            [revocation(10, None)]
+        );
     }
 
     #[test]
     fn row_with_a_reused_number_restarts_the_read() {
         let journal = RevocationJournal::default();
-        let row = |number, nonce, byte| (RowPosition { number, nonce }, Some(revocation(byte, None)));
+        let row =
+            |number, nonce, byte| (RowPosition { number, nonce }, Some(revocation(byte, None)));
         assert!(journal.add_rows(vec![row(1, 10, 1), row(2, 20, 2)]));
         assert!(journal.add_rows(vec![row(2, 20, 2)]));
         assert_eq!(journal.list_missing(0, 9), []);

@@ -1,10 +1,15 @@
 //! Fixtures for the tests of other crates: IDs, names, and a store with a group and agents.
-#![allow(clippy::unwrap_used, missing_debug_implementations, reason = "only tests use it")]
+#![allow(
+    clippy::unwrap_used,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
 
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 
 use crate::{
-    AgentHistory, AgentRecord, AgentState, Approval, GroupRecord, NewAgent, Store, StoreLocation, TokenRecord,
+    AgentHistory, AgentRecord, AgentState, Approval, GroupRecord, NewAgent, Store, StoreLocation,
+    TokenRecord,
 };
 
 pub fn test_group_id() -> GroupId {
@@ -87,7 +92,12 @@ pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
             version: String::new(),
             key_hash: [number; 32],
         };
-        store.agents().enroll(&new_agent, token.id, 1).await.unwrap().unwrap();
+        store
+            .agents()
+            .enroll(&new_agent, token.id, 1)
+            .await
+            .unwrap()
+            .unwrap();
     }
     token.id
 }

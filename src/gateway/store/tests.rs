@@ -29,7 +29,8 @@ use dedicated_ports::{
     resources_and_callers_cannot_take_each_others_ports,
 };
 use group_states::{
-    commit, contacts_are_listed_for_each_live_peer, forgotten_deletion_releases_its_row_and_address,
+    commit, contacts_are_listed_for_each_live_peer,
+    forgotten_deletion_releases_its_row_and_address,
     listen_address_has_one_resource_and_history_is_bounded, one_of_concurrent_commits_wins,
     one_of_concurrent_site_records_wins,
 };
@@ -38,12 +39,14 @@ use metadata::{
     resource_metadata_is_per_group,
 };
 use revocations::{
-    every_revocation_is_applied_again_after_a_restore, journal_keeps_agents_out_before_the_store_is_repaired,
-    revoked_token_cannot_be_declared_again,
+    every_revocation_is_applied_again_after_a_restore,
+    journal_keeps_agents_out_before_the_store_is_repaired, revoked_token_cannot_be_declared_again,
 };
 use webhooks::{
-    alerts_share_the_outbox_but_reach_only_their_receiver, deliveries_are_ordered_per_group_and_pruned,
-    event_is_recorded_once_and_only_by_the_lease_holder, events_reach_only_their_customers_webhooks,
+    alerts_share_the_outbox_but_reach_only_their_receiver,
+    deliveries_are_ordered_per_group_and_pruned,
+    event_is_recorded_once_and_only_by_the_lease_holder,
+    events_reach_only_their_customers_webhooks,
 };
 
 const NOW: u64 = 1_800_000_000;
@@ -75,7 +78,11 @@ impl TestStore {
 
     async fn open(location: StoreLocation, backend: StoreBackend) -> Self {
         let store = Store::open(&location).await.unwrap();
-        Self { store, location, _backend: backend }
+        Self {
+            store,
+            location,
+            _backend: backend,
+        }
     }
 }
 
@@ -94,7 +101,10 @@ fn shared_server() -> Arc<Postgres> {
 /// Creates a new database for one test.
 fn create_database(server: &Postgres) -> StoreLocation {
     static NEXT_ID: AtomicU32 = AtomicU32::new(0);
-    server.create_database(&format!("t{}", NEXT_ID.fetch_add(1, Relaxed))).parse().unwrap()
+    server
+        .create_database(&format!("t{}", NEXT_ID.fetch_add(1, Relaxed)))
+        .parse()
+        .unwrap()
 }
 
 /// Runs each test on both databases. A test that is missing from the list causes a dead code warning.
@@ -170,7 +180,10 @@ async fn create_customer(store: &Store, number: u64, text: &str) -> CustomerReco
 }
 
 fn group_record(number: u64, text: &str, customer: Option<&CustomerRecord>) -> GroupRecord {
-    let customer = customer.map(|customer| CustomerRef { id: customer.id, name: customer.name.clone() });
+    let customer = customer.map(|customer| CustomerRef {
+        id: customer.id,
+        name: customer.name.clone(),
+    });
     GroupRecord::new(GroupId::from_random(number), name(text), customer, NOW)
 }
 
@@ -180,7 +193,12 @@ async fn create_group(store: &Store, number: u64) -> GroupRecord {
     group
 }
 
-async fn create_token(store: &Store, number: u64, group: &GroupRecord, max_uses: Option<u32>) -> TokenId {
+async fn create_token(
+    store: &Store,
+    number: u64,
+    group: &GroupRecord,
+    max_uses: Option<u32>,
+) -> TokenId {
     let token = TokenRecord {
         id: TokenId::from_random(number),
         group: group.id,
@@ -220,7 +238,11 @@ fn user_record(number: u8, role: UserRole) -> UserRecord {
         role,
         scope: Scope::All,
         created_s: NOW,
-        token: UserToken { hash: [number; 32], created_s: NOW, expires_s: None },
+        token: UserToken {
+            hash: [number; 32],
+            created_s: NOW,
+            expires_s: None,
+        },
         previous_token: None,
         creator: None,
     }
@@ -230,27 +252,67 @@ fn audit_entry(at_ms: u64) -> AuditRecord {
     let text = |text: &str| text.to_owned();
     let actor = text("ann");
     let action = text("groups.create");
-    AuditRecord { at_ms, actor, action, subject: text("site"), outcome: text("ok"), ..Default::default() }
+    AuditRecord {
+        at_ms,
+        actor,
+        action,
+        subject: text("site"),
+        outcome: text("ok"),
+        ..Default::default()
+    }
 }
 
-async fn enroll_agent(store: &Store, number: u8, group: &GroupRecord, token_id: TokenId) -> AgentId {
-    store.agents().enroll(&new_agent(number, group), token_id, NOW).await.unwrap().unwrap().agent
+async fn enroll_agent(
+    store: &Store,
+    number: u8,
+    group: &GroupRecord,
+    token_id: TokenId,
+) -> AgentId {
+    store
+        .agents()
+        .enroll(&new_agent(number, group), token_id, NOW)
+        .await
+        .unwrap()
+        .unwrap()
+        .agent
 }
 
 async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {
     let store = &fixture.store;
     assert_eq!(store.settings().get("k").await.unwrap(), None);
-    assert_eq!(store.settings().get_or_insert("k", "one").await.unwrap(), "one");
-    assert_eq!(store.settings().get_or_insert("k", "two").await.unwrap(), "one");
-    assert_eq!(store.settings().get("k").await.unwrap().as_deref(), Some("one"));
+    assert_eq!(
+        store.settings().get_or_insert("k", "one").await.unwrap(),
+        "one"
+    );
+    assert_eq!(
+        store.settings().get_or_insert("k", "two").await.unwrap(),
+        "one"
+    );
+    assert_eq!(
+        store.settings().get("k").await.unwrap().as_deref(),
+        Some("one")
+    );
     let before = store.changes().counter().await.unwrap();
     assert!(
-        !store.settings().compare_and_swap("k", "two", "three").await.unwrap(),
+        !store
+            .settings()
+            .compare_and_swap("k", "two", "three")
+            .await
+            .unwrap(),
         "the expected value is stale"
     );
     assert_eq!(store.changes().counter().await.unwrap(), before);
-    assert!(store.settings().compare_and_swap("k", "one", "two").await.unwrap());
-    assert_eq!(store.settings().get("k").await.unwrap().as_deref(), Some("two"));
+    assert!(
+        store
+            .settings()
+            .compare_and_swap("k", "one", "two")
+            .await
+            .unwrap()
+    );
+    assert_eq!(
+        store.settings().get("k").await.unwrap().as_deref(),
+        Some("two")
+    );
     assert_ne!(store.changes().counter().await.unwrap(), before);
 }
 
@@ -258,23 +320,67 @@ async fn names_are_unique_per_owner_and_reusable_after_deletion(fixture: TestSto
     let store = &fixture.store;
     let acme = create_customer(store, 1, "acme").await;
     let other = create_customer(store, 2, "other").await;
-    store.groups().create(&group_record(1, "prod", Some(&acme))).await.unwrap();
-    store.groups().create(&group_record(2, "prod", Some(&other))).await.unwrap();
-    store.groups().create(&group_record(3, "prod", None)).await.unwrap();
-    for taken in [group_record(4, "prod", Some(&acme)), group_record(5, "prod", None)] {
-        assert!(matches!(store.groups().create(&taken).await, Err(StoreError::AlreadyExists { .. })));
+    store
+        .groups()
+        .create(&group_record(1, "prod", Some(&acme)))
+        .await
+        .unwrap();
+    store
+        .groups()
+        .create(&group_record(2, "prod", Some(&other)))
+        .await
+        .unwrap();
+    store
+        .groups()
+        .create(&group_record(3, "prod", None))
+        .await
+        .unwrap();
+    for taken in [
+        group_record(4, "prod", Some(&acme)),
+        group_record(5, "prod", None),
+    ] {
+        assert!(matches!(
+            store.groups().create(&taken).await,
+            Err(StoreError::AlreadyExists { .. })
+        ));
     }
-    let labels: Vec<_> = store.groups().list().await.unwrap().iter().map(GroupRecord::label).collect();
+    let labels: Vec<_> = store
+        .groups()
+        .list()
+        .await
+        .unwrap()
+        .iter()
+        .map(GroupRecord::label)
+        .collect();
     assert_eq!(labels, ["prod", "acme/prod", "other/prod"]);
-    assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::CustomerInUse { .. })));
-    store.groups().delete(GroupId::from_random(1), NOW).await.unwrap();
+    assert!(matches!(
+        store.customers().delete(acme.id, NOW).await,
+        Err(StoreError::CustomerInUse { .. })
+    ));
+    store
+        .groups()
+        .delete(GroupId::from_random(1), NOW)
+        .await
+        .unwrap();
     store.customers().delete(acme.id, NOW).await.unwrap();
-    assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::NotFound { .. })));
+    assert!(matches!(
+        store.customers().delete(acme.id, NOW).await,
+        Err(StoreError::NotFound { .. })
+    ));
     let orphan = group_record(6, "prod", Some(&acme));
-    assert!(matches!(store.groups().create(&orphan).await, Err(StoreError::NotFound { .. })));
+    assert!(matches!(
+        store.groups().create(&orphan).await,
+        Err(StoreError::NotFound { .. })
+    ));
     create_customer(store, 3, "acme").await;
-    let names: Vec<_> =
-        store.customers().list().await.unwrap().into_iter().map(|customer| customer.name).collect();
+    let names: Vec<_> = store
+        .customers()
+        .list()
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|customer| customer.name)
+        .collect();
     assert_eq!(names, [name("acme"), name("other")]);
     assert_eq!(store.customers().get(acme.id).await.unwrap(), None);
 }
@@ -296,7 +402,10 @@ async fn concurrent_enrollments_respect_max_uses(fixture: TestStore) {
         }
     }
     assert_eq!(admitted, 3);
-    assert_eq!(store.agents().list_in_group(site.id).await.unwrap().len(), 3);
+    assert_eq!(
+        store.agents().list_in_group(site.id).await.unwrap().len(),
+        3
+    );
     assert_eq!(store.tokens().get(token_id).await.unwrap().unwrap().uses, 3);
 }
 
@@ -305,12 +414,25 @@ async fn same_key_gets_same_agent_with_any_token(fixture: TestStore) {
     let site = create_group(store, 1).await;
     let token_id = create_token(store, 1, &site, Some(1)).await;
     let first = enroll_agent(store, 1, &site, token_id).await;
-    let again = NewAgent { id: AgentId::from_random(99), ..new_agent(1, &site) };
-    let repeated = store.agents().enroll(&again, token_id, NOW).await.unwrap().unwrap();
+    let again = NewAgent {
+        id: AgentId::from_random(99),
+        ..new_agent(1, &site)
+    };
+    let repeated = store
+        .agents()
+        .enroll(&again, token_id, NOW)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((repeated.agent, repeated.already_enrolled), (first, true));
     assert_eq!(store.tokens().get(token_id).await.unwrap().unwrap().uses, 1);
     let fresh = create_token(store, 2, &site, Some(1)).await;
-    let returned = store.agents().enroll(&again, fresh, NOW).await.unwrap().unwrap();
+    let returned = store
+        .agents()
+        .enroll(&again, fresh, NOW)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((returned.agent, returned.already_enrolled), (first, true));
     assert_eq!(store.tokens().get(fresh).await.unwrap().unwrap().uses, 0);
     store.agents().revoke(first, NOW).await.unwrap();
@@ -348,7 +470,11 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     };
     let token_id = approving(1, NOW + 60).await;
     let enroll = async |number, token_id, now_s| {
-        store.agents().enroll(&new_agent(number, &site), token_id, now_s).await.unwrap()
+        store
+            .agents()
+            .enroll(&new_agent(number, &site), token_id, now_s)
+            .await
+            .unwrap()
     };
     let first = enroll(1, token_id, NOW).await.unwrap();
     assert!(first.awaits_approval && !first.already_enrolled);
@@ -365,7 +491,11 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
         "a new agent cannot use the expired token"
     );
     assert!(
-        !store.agents().record_issued_certificate(one, "ab", late, 1).await.unwrap(),
+        !store
+            .agents()
+            .record_issued_certificate(one, "ab", late, 1)
+            .await
+            .unwrap(),
         "no certificate before approval"
     );
     // A token that needs no approval does not replace the approval.
@@ -373,11 +503,20 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     assert!(enroll(1, other, NOW).await.unwrap().awaits_approval);
     assert!(store.agents().approve(one, late).await.unwrap());
     assert!(!store.agents().approve(one, late + 1).await.unwrap());
-    assert_eq!(store.agents().get(one).await.unwrap().unwrap().approval, Approval::Approved { at_s: late });
+    assert_eq!(
+        store.agents().get(one).await.unwrap().unwrap().approval,
+        Approval::Approved { at_s: late }
+    );
     // This key was approved: until it has its certificate, the state of the token does not matter.
     store.tokens().revoke(token_id, late).await.unwrap();
     assert!(!enroll(1, token_id, late).await.unwrap().awaits_approval);
-    assert!(store.agents().record_issued_certificate(one, "ab", late + 60, 1).await.unwrap());
+    assert!(
+        store
+            .agents()
+            .record_issued_certificate(one, "ab", late + 60, 1)
+            .await
+            .unwrap()
+    );
     assert!(
         !enroll(1, token_id, late).await.unwrap().awaits_approval,
         "a retry after a lost response succeeds"
@@ -386,20 +525,43 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     let mut after = before.clone();
     after.last_credential = "ab".into();
     assert!(store.agents().swap_identity(&before, &after).await.unwrap());
-    assert!(!store.agents().swap_identity(&before, &after).await.unwrap(), "another gateway was faster");
+    assert!(
+        !store.agents().swap_identity(&before, &after).await.unwrap(),
+        "another gateway was faster"
+    );
     assert_eq!(
-        store.agents().get(one).await.unwrap().unwrap().ca_generation,
+        store
+            .agents()
+            .get(one)
+            .await
+            .unwrap()
+            .unwrap()
+            .ca_generation,
         1,
         "it has presented its newest certificate"
     );
-    assert_eq!(enroll(1, token_id, late).await, Err(EnrollRejection::Revoked));
+    assert_eq!(
+        enroll(1, token_id, late).await,
+        Err(EnrollRejection::Revoked)
+    );
 
     let [token_id, rotated] = [approving(3, NOW + 60).await, approving(4, NOW + 60).await];
     let two = enroll(2, token_id, NOW).await.unwrap().agent;
     let three = enroll(3, rotated, NOW).await.unwrap().agent;
     store.tokens().revoke(token_id, NOW).await.unwrap();
-    let waits = async |id| store.agents().get(id).await.unwrap().unwrap().awaits_approval();
-    assert!(!waits(two).await && waits(three).await, "a pending agent is revoked with its token");
+    let waits = async |id| {
+        store
+            .agents()
+            .get(id)
+            .await
+            .unwrap()
+            .unwrap()
+            .awaits_approval()
+    };
+    assert!(
+        !waits(two).await && waits(three).await,
+        "a pending agent is revoked with its token"
+    );
     store.tokens().invalidate_all(site.id).await.unwrap();
     assert!(!waits(three).await);
     assert!(!store.agents().approve(three, NOW).await.unwrap());
@@ -411,22 +573,42 @@ async fn each_invalid_token_has_distinct_rejection(fixture: TestStore) {
     let other = create_group(store, 2).await;
     let token_id = create_token(store, 1, &site, None).await;
     let rejection = async |agent: NewAgent, token, now_s| {
-        store.agents().enroll(&agent, token, now_s).await.unwrap().unwrap_err()
+        store
+            .agents()
+            .enroll(&agent, token, now_s)
+            .await
+            .unwrap()
+            .unwrap_err()
     };
     assert_eq!(
         rejection(new_agent(1, &site), TokenId::from_random(9), NOW).await,
         EnrollRejection::UnknownToken
     );
-    assert_eq!(rejection(new_agent(1, &other), token_id, NOW).await, EnrollRejection::UnknownToken);
-    assert_eq!(rejection(new_agent(1, &site), token_id, NOW + 60).await, EnrollRejection::Expired);
+    assert_eq!(
+        rejection(new_agent(1, &other), token_id, NOW).await,
+        EnrollRejection::UnknownToken
+    );
+    assert_eq!(
+        rejection(new_agent(1, &site), token_id, NOW + 60).await,
+        EnrollRejection::Expired
+    );
     assert_eq!(store.tokens().invalidate_all(site.id).await.unwrap(), 2);
-    assert_eq!(rejection(new_agent(1, &site), token_id, NOW).await, EnrollRejection::Rotated);
+    assert_eq!(
+        rejection(new_agent(1, &site), token_id, NOW).await,
+        EnrollRejection::Rotated
+    );
     let revoked = create_token(store, 2, &other, None).await;
     assert!(store.tokens().revoke(revoked, NOW).await.unwrap());
     assert!(!store.tokens().revoke(revoked, NOW).await.unwrap());
-    assert_eq!(rejection(new_agent(1, &other), revoked, NOW).await, EnrollRejection::Revoked);
+    assert_eq!(
+        rejection(new_agent(1, &other), revoked, NOW).await,
+        EnrollRejection::Revoked
+    );
     store.groups().delete(site.id, NOW).await.unwrap();
-    assert_eq!(rejection(new_agent(1, &site), token_id, NOW).await, EnrollRejection::GroupDeleted);
+    assert_eq!(
+        rejection(new_agent(1, &site), token_id, NOW).await,
+        EnrollRejection::GroupDeleted
+    );
 }
 
 async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
@@ -435,22 +617,57 @@ async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
     let token_id = create_token(store, 1, &site, None).await;
     let one = enroll_agent(store, 1, &site, token_id).await;
     let two = enroll_agent(store, 2, &site, token_id).await;
-    assert!(store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap());
+    assert!(
+        store
+            .agents()
+            .record_issued_certificate(one, "ab", NOW + 9, 1)
+            .await
+            .unwrap()
+    );
     assert!(store.agents().revoke(one, NOW).await.unwrap());
     assert!(!store.agents().revoke(one, NOW + 1).await.unwrap());
-    assert!(!store.agents().record_issued_certificate(one, "cd", NOW + 99, 1).await.unwrap());
+    assert!(
+        !store
+            .agents()
+            .record_issued_certificate(one, "cd", NOW + 99, 1)
+            .await
+            .unwrap()
+    );
     let stored = store.agents().get(one).await.unwrap().unwrap();
-    assert_eq!((stored.serial.as_str(), stored.not_after_s, stored.revoked_s()), ("ab", NOW + 9, Some(NOW)));
+    assert_eq!(
+        (
+            stored.serial.as_str(),
+            stored.not_after_s,
+            stored.revoked_s()
+        ),
+        ("ab", NOW + 9, Some(NOW))
+    );
     let first = store.agents().revocations_after(0).await.unwrap();
     assert_eq!(
-        first.iter().map(|reported| (reported.group, reported.agent)).collect::<Vec<_>>(),
+        first
+            .iter()
+            .map(|reported| (reported.group, reported.agent))
+            .collect::<Vec<_>>(),
         [(site.id, one)]
     );
     assert_eq!(store.groups().delete(site.id, NOW).await.unwrap(), [two]);
-    let changes = store.agents().revocations_after(first[0].number).await.unwrap();
-    assert_eq!(changes.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [two]);
+    let changes = store
+        .agents()
+        .revocations_after(first[0].number)
+        .await
+        .unwrap();
+    assert_eq!(
+        changes
+            .iter()
+            .map(|revocation| revocation.agent)
+            .collect::<Vec<_>>(),
+        [two]
+    );
     let unknown = AgentId::from_random(77);
-    assert!(matches!(store.agents().revoke(unknown, NOW).await, Err(StoreError::NotFound { .. })));
+    assert!(matches!(
+        store.agents().revoke(unknown, NOW).await,
+        Err(StoreError::NotFound { .. })
+    ));
 }
 
 async fn only_swept_agents_are_purged(fixture: TestStore) {
@@ -461,9 +678,15 @@ async fn only_swept_agents_are_purged(fixture: TestStore) {
     for number in 1..=3 {
         ids.push(enroll_agent(store, number, &site, token_id).await);
     }
-    let [swept, revoked, _active] = ids[..] else { panic!() };
+    let [swept, revoked, _active] = ids[..] else {
+        panic!()
+    };
     for (id, is_swept) in [(swept, true), (revoked, false)] {
-        store.agents().revoke_automatically(id, is_swept, NOW).await.unwrap();
+        store
+            .agents()
+            .revoke_automatically(id, is_swept, NOW)
+            .await
+            .unwrap();
     }
     for id in ids {
         store.agents().purge_swept(id).await.unwrap();
@@ -479,16 +702,32 @@ async fn last_admin_cannot_be_deleted(fixture: TestStore) {
     store.users().create(&admin).await.unwrap();
     store.users().create(&viewer).await.unwrap();
     assert!(matches!(
-        store.users().create(&user_record(2, UserRole::Viewer)).await,
+        store
+            .users()
+            .create(&user_record(2, UserRole::Viewer))
+            .await,
         Err(StoreError::AlreadyExists { .. })
     ));
-    assert_eq!(store.users().get_by_token(&[2; 32]).await.unwrap(), Some(viewer.clone()));
+    assert_eq!(
+        store.users().get_by_token(&[2; 32]).await.unwrap(),
+        Some(viewer.clone())
+    );
     assert_eq!(store.users().get_by_token(&[3; 32]).await.unwrap(), None);
-    assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::LastAdmin { .. })));
+    assert!(matches!(
+        store.users().delete(admin.id, NOW).await,
+        Err(StoreError::LastAdmin { .. })
+    ));
     store.users().delete(viewer.id, NOW).await.unwrap();
-    store.users().create(&user_record(3, UserRole::Admin)).await.unwrap();
+    store
+        .users()
+        .create(&user_record(3, UserRole::Admin))
+        .await
+        .unwrap();
     store.users().delete(admin.id, NOW).await.unwrap();
-    assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::NotFound { .. })));
+    assert!(matches!(
+        store.users().delete(admin.id, NOW).await,
+        Err(StoreError::NotFound { .. })
+    ));
 }
 
 async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
@@ -498,8 +737,16 @@ async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
     let own = group_record(2, "site", None);
     store.groups().create(&site).await.unwrap();
     store.groups().create(&own).await.unwrap();
-    let of = CustomerRef { id: acme.id, name: acme.name.clone() };
-    let scopes = [Scope::All, Scope::from(&own), Scope::Customer(of), Scope::from(&site)];
+    let of = CustomerRef {
+        id: acme.id,
+        name: acme.name.clone(),
+    };
+    let scopes = [
+        Scope::All,
+        Scope::from(&own),
+        Scope::Customer(of),
+        Scope::from(&site),
+    ];
     let user = |number: u8, scope: &Scope| UserRecord {
         name: name("ann"),
         scope: scope.clone(),
@@ -508,16 +755,45 @@ async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
     for (number, scope) in (1..).zip(&scopes) {
         store.users().create(&user(number, scope)).await.unwrap();
         let taken = store.users().create(&user(number + 10, scope)).await;
-        assert!(matches!(taken, Err(StoreError::AlreadyExists { .. })), "{scope:?}");
-        assert_eq!(store.users().get_by_token(&[number; 32]).await.unwrap(), Some(user(number, scope)));
+        assert!(
+            matches!(taken, Err(StoreError::AlreadyExists { .. })),
+            "{scope:?}"
+        );
+        assert_eq!(
+            store.users().get_by_token(&[number; 32]).await.unwrap(),
+            Some(user(number, scope))
+        );
     }
-    let labels =
-        async || store.users().list().await.unwrap().iter().map(UserRecord::label).collect::<Vec<_>>();
-    assert_eq!(labels().await, ["ann", "site/ann", "acme/ann", "acme/site/ann"]);
+    let labels = async || {
+        store
+            .users()
+            .list()
+            .await
+            .unwrap()
+            .iter()
+            .map(UserRecord::label)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        labels().await,
+        ["ann", "site/ann", "acme/ann", "acme/site/ann"]
+    );
     let last = store.users().delete(UserId::from_random(1), NOW).await;
-    assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "scoped admins do not count");
+    assert!(
+        matches!(last, Err(StoreError::LastAdmin { .. })),
+        "scoped admins do not count"
+    );
     store.users().upsert(&user(9, &Scope::All)).await.unwrap();
-    assert_eq!(store.users().get_by_token(&[9; 32]).await.unwrap().unwrap().id, UserId::from_random(1));
+    assert_eq!(
+        store
+            .users()
+            .get_by_token(&[9; 32])
+            .await
+            .unwrap()
+            .unwrap()
+            .id,
+        UserId::from_random(1)
+    );
 
     store.groups().delete(site.id, NOW).await.unwrap();
     store.customers().delete(acme.id, NOW).await.unwrap();
@@ -539,29 +815,54 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         name: name(text),
         scope: scope.clone(),
         allow: vec![
-            ResourceGrant { group: site.id, resource: Some(name("db")) },
-            ResourceGrant { group: GroupId::from_random(2), resource: None },
+            ResourceGrant {
+                group: site.id,
+                resource: Some(name("db")),
+            },
+            ResourceGrant {
+                group: GroupId::from_random(2),
+                resource: None,
+            },
         ],
         created_s: NOW,
         token_hash: [number; 32],
         is_token_declared: false,
         scram_verifier: Some(format!("of {number}")),
         expires_s,
-        creator: Some(Creator { id: UserId::from_random(7), name: "ann".to_owned() }),
+        creator: Some(Creator {
+            id: UserId::from_random(7),
+            name: "ann".to_owned(),
+        }),
         dedicated_port: None,
     };
     let lease = caller(1, "run", Some(NOW + 60));
     let lasting = caller(2, "etl", None);
     for caller in [&lease, &lasting] {
         store.callers().create(caller).await.unwrap();
-        assert_eq!(store.callers().get_by_token(&caller.token_hash).await.unwrap().as_ref(), Some(caller));
+        assert_eq!(
+            store
+                .callers()
+                .get_by_token(&caller.token_hash)
+                .await
+                .unwrap()
+                .as_ref(),
+            Some(caller)
+        );
     }
     assert!(matches!(
         store.callers().create(&caller(3, "run", None)).await,
         Err(StoreError::AlreadyExists { .. })
     ));
-    store.users().create(&user_record(9, UserRole::Admin)).await.unwrap();
-    let hashes: Vec<_> = (0..200_u8).map(|byte| [byte; 32]).cycle().take(1_100).collect();
+    store
+        .users()
+        .create(&user_record(9, UserRole::Admin))
+        .await
+        .unwrap();
+    let hashes: Vec<_> = (0..200_u8)
+        .map(|byte| [byte; 32])
+        .cycle()
+        .take(1_100)
+        .collect();
     let good = async |now_s| {
         store
             .callers()
@@ -575,15 +876,36 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
     assert_eq!(good(NOW).await, [1, 2, 9]);
     assert_eq!(good(NOW + 60).await, [2, 9]);
 
-    let less = CallerRecord { allow: lasting.allow[1..].to_vec(), ..lasting.clone() };
+    let less = CallerRecord {
+        allow: lasting.allow[1..].to_vec(),
+        ..lasting.clone()
+    };
     store.callers().update(&less).await.unwrap();
-    assert_eq!(store.callers().get_by_token(&[2; 32]).await.unwrap().as_ref(), Some(&less));
-    let good_now = store.callers().filter_valid_tokens(&hashes, NOW).await.unwrap();
-    assert_eq!((&good_now[&[2; 32]], good_now[&[9; 32]].0.len()), (&(less.allow, less.expires_s), 0));
+    assert_eq!(
+        store
+            .callers()
+            .get_by_token(&[2; 32])
+            .await
+            .unwrap()
+            .as_ref(),
+        Some(&less)
+    );
+    let good_now = store
+        .callers()
+        .filter_valid_tokens(&hashes, NOW)
+        .await
+        .unwrap();
+    assert_eq!(
+        (&good_now[&[2; 32]], good_now[&[9; 32]].0.len()),
+        (&(less.allow, less.expires_s), 0)
+    );
     store.callers().update(&lasting).await.unwrap();
 
     // The name of an expired caller is free, and a replaced token is invalid.
-    let later = CallerRecord { created_s: NOW + 60, ..caller(3, "run", None) };
+    let later = CallerRecord {
+        created_s: NOW + 60,
+        ..caller(3, "run", None)
+    };
     store.callers().create(&later).await.unwrap();
     store
         .callers()
@@ -597,15 +919,29 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         .unwrap();
     let named = store.callers().list_by_name(&name("etl")).await.unwrap();
     assert_eq!(
-        named.iter().map(|caller| caller.scram_verifier.as_deref()).collect::<Vec<_>>(),
+        named
+            .iter()
+            .map(|caller| caller.scram_verifier.as_deref())
+            .collect::<Vec<_>>(),
         [Some("of 4")]
     );
     assert_eq!(good(NOW + 61).await, [3, 4, 9]);
     assert_eq!(store.callers().delete_expired(NOW + 100).await.unwrap(), 1);
-    let names =
-        async || store.callers().list().await.unwrap().iter().map(CallerRecord::label).collect::<Vec<_>>();
+    let names = async || {
+        store
+            .callers()
+            .list()
+            .await
+            .unwrap()
+            .iter()
+            .map(CallerRecord::label)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(names().await, ["acme/site/run"]);
-    assert!(matches!(store.callers().delete(lasting.id).await, Err(StoreError::NotFound { .. })));
+    assert!(matches!(
+        store.callers().delete(lasting.id).await,
+        Err(StoreError::NotFound { .. })
+    ));
     store.groups().delete(site.id, NOW).await.unwrap();
     assert!(names().await.is_empty());
     assert!(matches!(
@@ -618,20 +954,45 @@ async fn previous_token_is_found_after_renewal(fixture: TestStore) {
     let store = &fixture.store;
     let mut admin = user_record(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
-    let token = |byte| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
+    let token = |byte| UserToken {
+        hash: [byte; 32],
+        created_s: NOW,
+        expires_s: Some(NOW + 60),
+    };
     for byte in [2, 3] {
         admin.rotate_token(token(byte), 5);
         store.users().update_token(&admin).await.unwrap();
     }
     for byte in [2, 3] {
-        assert_eq!(store.users().get_by_token(&[byte; 32]).await.unwrap().as_ref(), Some(&admin));
+        assert_eq!(
+            store
+                .users()
+                .get_by_token(&[byte; 32])
+                .await
+                .unwrap()
+                .as_ref(),
+            Some(&admin)
+        );
     }
     assert_eq!(store.users().get_by_token(&[1; 32]).await.unwrap(), None);
-    let unknown = store.users().update_token(&user_record(7, UserRole::Admin)).await;
+    let unknown = store
+        .users()
+        .update_token(&user_record(7, UserRole::Admin))
+        .await;
     assert!(matches!(unknown, Err(StoreError::NotFound { .. })));
     // An admin with an expired token could not create users.
-    store.users().create(&UserRecord { token: token(4), ..user_record(4, UserRole::Admin) }).await.unwrap();
-    assert!(matches!(store.users().delete(admin.id, NOW + 60).await, Ok(())));
+    store
+        .users()
+        .create(&UserRecord {
+            token: token(4),
+            ..user_record(4, UserRole::Admin)
+        })
+        .await
+        .unwrap();
+    assert!(matches!(
+        store.users().delete(admin.id, NOW + 60).await,
+        Ok(())
+    ));
 }
 
 async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore) {
@@ -641,28 +1002,80 @@ async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore)
     store.users().create(&admin).await.unwrap();
     let ann = |byte: u8, created_s: u64| UserRecord {
         sso_name: Some("login.example:ann@example".into()),
-        token: UserToken { hash: [byte; 32], created_s, expires_s: Some(created_s + 60) },
+        token: UserToken {
+            hash: [byte; 32],
+            created_s,
+            expires_s: Some(created_s + 60),
+        },
         ..user_record(2, UserRole::Admin)
     };
-    let has_session = async |byte: u8| store.users().get_by_token(&[byte; 32]).await.unwrap().is_some();
+    let has_session = async |byte: u8| {
+        store
+            .users()
+            .get_by_token(&[byte; 32])
+            .await
+            .unwrap()
+            .is_some()
+    };
     let names = async || {
-        store.users().list().await.unwrap().iter().map(|user| user.name.to_string()).collect::<Vec<_>>()
+        store
+            .users()
+            .list()
+            .await
+            .unwrap()
+            .iter()
+            .map(|user| user.name.to_string())
+            .collect::<Vec<_>>()
     };
     for byte in 2..=34 {
-        sessions.start_with_sso(&ann(byte, NOW + u64::from(byte))).await.unwrap();
+        sessions
+            .start_with_sso(&ann(byte, NOW + u64::from(byte)))
+            .await
+            .unwrap();
     }
     assert_eq!(sessions.list().await.unwrap().len(), 32);
-    assert_eq!([has_session(2).await, has_session(3).await, has_session(34).await], [false, true, true]);
+    assert_eq!(
+        [
+            has_session(2).await,
+            has_session(3).await,
+            has_session(34).await
+        ],
+        [false, true, true]
+    );
     let last = store.users().delete(admin.id, NOW).await;
-    assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "SSO admins do not count");
+    assert!(
+        matches!(last, Err(StoreError::LastAdmin { .. })),
+        "SSO admins do not count"
+    );
     // Signing out ends only that session, and never an API token.
     for byte in [1, 3] {
         sessions.end(&[byte; 32]).await.unwrap();
     }
-    assert_eq!([has_session(1).await, has_session(3).await, has_session(4).await], [true, false, true]);
-    sessions.start_with_sso(&UserRecord { role: UserRole::Viewer, ..ann(40, NOW + 40) }).await.unwrap();
-    assert_eq!(sessions.list().await.unwrap().len(), 1, "a new role ends the earlier sessions");
-    let bob = UserRecord { id: UserId::from_random(3), name: name("u3"), ..ann(41, NOW + 100) };
+    assert_eq!(
+        [
+            has_session(1).await,
+            has_session(3).await,
+            has_session(4).await
+        ],
+        [true, false, true]
+    );
+    sessions
+        .start_with_sso(&UserRecord {
+            role: UserRole::Viewer,
+            ..ann(40, NOW + 40)
+        })
+        .await
+        .unwrap();
+    assert_eq!(
+        sessions.list().await.unwrap().len(),
+        1,
+        "a new role ends the earlier sessions"
+    );
+    let bob = UserRecord {
+        id: UserId::from_random(3),
+        name: name("u3"),
+        ..ann(41, NOW + 100)
+    };
     sessions.start_with_sso(&bob).await.unwrap();
     assert_eq!(names().await, ["u1", "u3"]);
     sessions.end(&[41; 32]).await.unwrap();
@@ -674,24 +1087,56 @@ async fn console_session_ends_with_its_api_token(fixture: TestStore) {
     let sessions = fixture.store.console_sessions();
     let mut user = user_record(1, UserRole::Viewer);
     store.users().create(&user).await.unwrap();
-    let token = |byte: u8| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
-    let expiry =
-        async || store.users().get_by_token(&[2; 32]).await.unwrap().and_then(|user| user.token.expires_s);
-    let is_valid =
-        async |now_s: u64| !store.callers().filter_valid_tokens(&[[2; 32]], now_s).await.unwrap().is_empty();
-    assert!(sessions.start_with_token(user.id, &[1; 32], &token(2)).await.unwrap());
+    let token = |byte: u8| UserToken {
+        hash: [byte; 32],
+        created_s: NOW,
+        expires_s: Some(NOW + 60),
+    };
+    let expiry = async || {
+        store
+            .users()
+            .get_by_token(&[2; 32])
+            .await
+            .unwrap()
+            .and_then(|user| user.token.expires_s)
+    };
+    let is_valid = async |now_s: u64| {
+        !store
+            .callers()
+            .filter_valid_tokens(&[[2; 32]], now_s)
+            .await
+            .unwrap()
+            .is_empty()
+    };
     assert!(
-        !sessions.start_with_token(user.id, &[2; 32], &token(3)).await.unwrap(),
+        sessions
+            .start_with_token(user.id, &[1; 32], &token(2))
+            .await
+            .unwrap()
+    );
+    assert!(
+        !sessions
+            .start_with_token(user.id, &[2; 32], &token(3))
+            .await
+            .unwrap(),
         "sessions cannot be chained"
     );
     assert_eq!(
-        (expiry().await, is_valid(NOW + 59).await, is_valid(NOW + 60).await),
+        (
+            expiry().await,
+            is_valid(NOW + 59).await,
+            is_valid(NOW + 60).await
+        ),
         (Some(NOW + 60), true, false)
     );
     user.rotate_token(token(4), 10);
     store.users().update_token(&user).await.unwrap();
     assert_eq!(
-        (expiry().await, is_valid(NOW + 9).await, is_valid(NOW + 10).await),
+        (
+            expiry().await,
+            is_valid(NOW + 9).await,
+            is_valid(NOW + 10).await
+        ),
         (Some(NOW + 10), true, false)
     );
     user.rotate_token(token(5), 10);
@@ -701,48 +1146,196 @@ async fn console_session_ends_with_its_api_token(fixture: TestStore) {
 
 async fn audit_log_is_paginated_and_filtered(fixture: TestStore) {
     let store = &fixture.store;
-    let acme = CustomerRef { id: CustomerId::from_random(1), name: name("acme") };
-    let site = GroupRef { id: GroupId::from_random(1), name: name("site"), customer: Some(acme.clone()) };
+    let acme = CustomerRef {
+        id: CustomerId::from_random(1),
+        name: name("acme"),
+    };
+    let site = GroupRef {
+        id: GroupId::from_random(1),
+        name: name("site"),
+        customer: Some(acme.clone()),
+    };
     let customer = Some(acme.id);
     let group = Some(site.id);
     let text = |text: &str| text.to_owned();
     let changes = vec![text("- weight 1"), text("+ weight 2")];
     let all = [
-        AuditRecord { outcome: text("no"), ..audit_entry(1) },
-        AuditRecord { customer, action: text("customers.delete"), ..audit_entry(2) },
-        AuditRecord { customer, group, changes: changes.clone(), ..audit_entry(3) },
-        AuditRecord { actor: text("bob"), actor_id: text("usr-1"), ..audit_entry(4) },
+        AuditRecord {
+            outcome: text("no"),
+            ..audit_entry(1)
+        },
+        AuditRecord {
+            customer,
+            action: text("customers.delete"),
+            ..audit_entry(2)
+        },
+        AuditRecord {
+            customer,
+            group,
+            changes: changes.clone(),
+            ..audit_entry(3)
+        },
+        AuditRecord {
+            actor: text("bob"),
+            actor_id: text("usr-1"),
+            ..audit_entry(4)
+        },
     ];
     for entry in &all {
         store.audit_log().append(entry).await.unwrap();
     }
     let reported = async |filter: AuditFilter| {
-        store.audit_log().query(&filter).await.unwrap().iter().map(|entry| entry.at_ms).collect::<Vec<_>>()
+        store
+            .audit_log()
+            .query(&filter)
+            .await
+            .unwrap()
+            .iter()
+            .map(|entry| entry.at_ms)
+            .collect::<Vec<_>>()
     };
     let newest = || AuditFilter::newest(9);
-    let page = store.audit_log().query(&AuditFilter::newest(2)).await.unwrap();
-    assert_eq!((page[1].changes.clone(), page[1].customer, page[1].group), (changes, customer, group));
-    assert_eq!(reported(AuditFilter { before: Some(page[1].number), ..newest() }).await, [2, 1]);
+    let page = store
+        .audit_log()
+        .query(&AuditFilter::newest(2))
+        .await
+        .unwrap();
+    assert_eq!(
+        (page[1].changes.clone(), page[1].customer, page[1].group),
+        (changes, customer, group)
+    );
+    assert_eq!(
+        reported(AuditFilter {
+            before: Some(page[1].number),
+            ..newest()
+        })
+        .await,
+        [2, 1]
+    );
     for (filter, expected) in [
         (newest(), &[4, 3, 2, 1][..]),
-        (AuditFilter { since_ms: 3, ..newest() }, &[4, 3]),
-        (AuditFilter { actor: Some(text("bob")), ..newest() }, &[4]),
-        (AuditFilter { actor: Some(text("usr-1")), ..newest() }, &[4]),
-        (AuditFilter { action: Some(text("groups")), ..newest() }, &[4, 3, 1]),
-        (AuditFilter { action: Some(text("groups.create")), before: Some(3), ..newest() }, &[1]),
-        (AuditFilter { action: Some(text("group")), ..newest() }, &[]),
-        (AuditFilter { action: Some(text("%")), ..newest() }, &[]),
-        (AuditFilter { since_ms: 2, until_ms: Some(4), ..newest() }, &[3, 2]),
-        (AuditFilter { search: Some(text("WEIGHT 2")), ..newest() }, &[3]),
-        (AuditFilter { search: Some(text("rs.del")), ..newest() }, &[2]),
-        (AuditFilter { search: Some(text("weight_2")), ..newest() }, &[]),
-        (AuditFilter { search: Some(text("%")), ..newest() }, &[]),
-        (AuditFilter { search: Some(text("!")), ..newest() }, &[]),
-        (AuditFilter { search: Some(text("usr-1")), ..newest() }, &[]),
+        (
+            AuditFilter {
+                since_ms: 3,
+                ..newest()
+            },
+            &[4, 3],
+        ),
+        (
+            AuditFilter {
+                actor: Some(text("bob")),
+                ..newest()
+            },
+            &[4],
+        ),
+        (
+            AuditFilter {
+                actor: Some(text("usr-1")),
+                ..newest()
+            },
+            &[4],
+        ),
+        (
+            AuditFilter {
+                action: Some(text("groups")),
+                ..newest()
+            },
+            &[4, 3, 1],
+        ),
+        (
+            AuditFilter {
+                action: Some(text("groups.create")),
+                before: Some(3),
+                ..newest()
+            },
+            &[1],
+        ),
+        (
+            AuditFilter {
+                action: Some(text("group")),
+                ..newest()
+            },
+            &[],
+        ),
+        (
+            AuditFilter {
+                action: Some(text("%")),
+                ..newest()
+            },
+            &[],
+        ),
+        (
+            AuditFilter {
+                since_ms: 2,
+                until_ms: Some(4),
+                ..newest()
+            },
+            &[3, 2],
+        ),
+        (
+            AuditFilter {
+                search: Some(text("WEIGHT 2")),
+                ..newest()
+            },
+            &[3],
+        ),
+        (
+            AuditFilter {
+                search: Some(text("rs.del")),
+                ..newest()
+            },
+            &[2],
+        ),
+        (
+            AuditFilter {
+                search: Some(text("weight_2")),
+                ..newest()
+            },
+            &[],
+        ),
+        (
+            AuditFilter {
+                search: Some(text("%")),
+                ..newest()
+            },
+            &[],
+        ),
+        (
+            AuditFilter {
+                search: Some(text("!")),
+                ..newest()
+            },
+            &[],
+        ),
+        (
+            AuditFilter {
+                search: Some(text("usr-1")),
+                ..newest()
+            },
+            &[],
+        ),
         (AuditFilter { group, ..newest() }, &[3]),
-        (AuditFilter { failed: true, ..newest() }, &[1]),
-        (AuditFilter { scope: Scope::Customer(acme), ..newest() }, &[3, 2]),
-        (AuditFilter { scope: Scope::Group(site), ..newest() }, &[3]),
+        (
+            AuditFilter {
+                failed: true,
+                ..newest()
+            },
+            &[1],
+        ),
+        (
+            AuditFilter {
+                scope: Scope::Customer(acme),
+                ..newest()
+            },
+            &[3, 2],
+        ),
+        (
+            AuditFilter {
+                scope: Scope::Group(site),
+                ..newest()
+            },
+            &[3],
+        ),
     ] {
         assert_eq!(reported(filter.clone()).await, expected, "{filter:?}");
     }
@@ -753,12 +1346,19 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore)
     for (at_ms, source) in (1..).zip(["bob", "ann", "bob", "ann", "ann", "ann"]) {
         store
             .audit_log()
-            .append(&AuditRecord { source: source.to_owned(), ..audit_entry(at_ms) })
+            .append(&AuditRecord {
+                source: source.to_owned(),
+                ..audit_entry(at_ms)
+            })
             .await
             .unwrap();
     }
     let left = async || {
-        let left = store.audit_log().query(&AuditFilter::newest(9)).await.unwrap();
+        let left = store
+            .audit_log()
+            .query(&AuditFilter::newest(9))
+            .await
+            .unwrap();
         left.iter().map(|entry| entry.at_ms).collect::<Vec<_>>()
     };
     assert_eq!(
@@ -779,15 +1379,45 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore)
         store.audit_log().append(&audit_entry(at_ms)).await.unwrap();
     }
     while store.audit_log().evict_over_limit(0).await.unwrap() > 0 {}
-    assert_eq!(left().await, [10, 9, 8, 7], "administrative entries are never evicted");
+    assert_eq!(
+        left().await,
+        [10, 9, 8, 7],
+        "administrative entries are never evicted"
+    );
 
-    let changes = vec!["a".repeat(3_000), "b".repeat(3_000), "é".repeat(5_000), "+ target".to_owned()];
-    store.audit_log().append(&AuditRecord { changes: changes.clone(), ..audit_entry(11) }).await.unwrap();
-    let parts =
-        store.audit_log().query(&AuditFilter { since_ms: 11, ..AuditFilter::newest(9) }).await.unwrap();
+    let changes = vec![
+        "a".repeat(3_000),
+        "b".repeat(3_000),
+        "é".repeat(5_000),
+        "+ target".to_owned(),
+    ];
+    store
+        .audit_log()
+        .append(&AuditRecord {
+            changes: changes.clone(),
+            ..audit_entry(11)
+        })
+        .await
+        .unwrap();
+    let parts = store
+        .audit_log()
+        .query(&AuditFilter {
+            since_ms: 11,
+            ..AuditFilter::newest(9)
+        })
+        .await
+        .unwrap();
     assert_eq!(parts[0].subject, "site (part 5 of 5)");
-    let lines: Vec<_> = parts.into_iter().rev().flat_map(|part| part.changes).collect();
-    assert_eq!(lines.join("\n").replace("\n… ", ""), changes.join("\n"), "no change is cut");
+    let lines: Vec<_> = parts
+        .into_iter()
+        .rev()
+        .flat_map(|part| part.changes)
+        .collect();
+    assert_eq!(
+        lines.join("\n").replace("\n… ", ""),
+        changes.join("\n"),
+        "no change is cut"
+    );
 }
 
 async fn change_counter_tracks_only_cached_data(fixture: TestStore) {
@@ -807,10 +1437,21 @@ async fn change_counter_tracks_only_cached_data(fixture: TestStore) {
     assert!(changes().await, "a revocation");
     store.agents().revoke(agent, NOW).await.unwrap();
     assert!(!changes().await, "it was already revoked");
-    let others = store.changes().counter_without_group_states().await.unwrap();
+    let others = store
+        .changes()
+        .counter_without_group_states()
+        .await
+        .unwrap();
     commit(store, site.id, &Default::default(), "db", ":5000").await;
     assert!(changes().await, "a config");
-    assert_eq!(store.changes().counter_without_group_states().await.unwrap(), others);
+    assert_eq!(
+        store
+            .changes()
+            .counter_without_group_states()
+            .await
+            .unwrap(),
+        others
+    );
     store.groups().delete(site.id, NOW).await.unwrap();
     assert!(changes().await, "a deleted group");
 }
@@ -825,22 +1466,52 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
         heartbeat_age_s: 0,
     };
     let first = store.changes().counter().await.unwrap();
-    store.gateways().heartbeat(&gateway(1, "https://a")).await.unwrap();
-    store.gateways().heartbeat(&gateway(2, "https://b")).await.unwrap();
-    store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
+    store
+        .gateways()
+        .heartbeat(&gateway(1, "https://a"))
+        .await
+        .unwrap();
+    store
+        .gateways()
+        .heartbeat(&gateway(2, "https://b"))
+        .await
+        .unwrap();
+    store
+        .gateways()
+        .heartbeat(&gateway(1, "https://c"))
+        .await
+        .unwrap();
     let reported = store.changes().counter().await.unwrap();
     assert_eq!(reported, first + 3);
-    store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
-    assert_eq!(store.changes().counter().await.unwrap(), reported, "an unchanged heartbeat notifies no one");
+    store
+        .gateways()
+        .heartbeat(&gateway(1, "https://c"))
+        .await
+        .unwrap();
+    assert_eq!(
+        store.changes().counter().await.unwrap(),
+        reported,
+        "an unchanged heartbeat notifies no one"
+    );
     let listed = store.gateways().list().await.unwrap();
     assert!(listed.iter().all(GatewayRecord::is_alive));
     let mut urls: Vec<_> = listed.into_iter().map(|gateway| gateway.url).collect();
     urls.sort();
     assert_eq!(urls, ["https://b", "https://c"]);
-    store.gateways().deregister(GatewayId::from_random(1)).await.unwrap();
+    store
+        .gateways()
+        .deregister(GatewayId::from_random(1))
+        .await
+        .unwrap();
     assert_eq!(store.gateways().list().await.unwrap().len(), 1);
     assert_eq!(store.changes().counter().await.unwrap(), reported + 1);
-    assert!(!GatewayRecord { heartbeat_age_s: 11, ..gateway(3, "") }.is_alive());
+    assert!(
+        !GatewayRecord {
+            heartbeat_age_s: 11,
+            ..gateway(3, "")
+        }
+        .is_alive()
+    );
 }
 
 async fn notifier_lease_is_exclusive(fixture: TestStore) {
@@ -848,11 +1519,21 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
     let [one, two] = [1, 2].map(GatewayId::from_random);
     let save = async |gateway, entries: &[(&str, &str)]| {
         let before = store.notifier().load_state().await.unwrap();
-        let after = entries.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        store.notifier().save_state(gateway, &before, &after, &[]).await.unwrap()
+        let after = entries
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect();
+        store
+            .notifier()
+            .save_state(gateway, &before, &after, &[])
+            .await
+            .unwrap()
     };
     assert!(store.lease().acquire(one, 60).await.unwrap());
-    assert!(store.lease().acquire(one, 60).await.unwrap(), "the holder can renew the lease");
+    assert!(
+        store.lease().acquire(one, 60).await.unwrap(),
+        "the holder can renew the lease"
+    );
     assert!(save(one, &[("a", "1"), ("b", "1")]).await);
     assert!(save(one, &[("a", "2")]).await);
     assert_eq!(
@@ -866,13 +1547,22 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
     assert!(!save(two, &[("a", "3")]).await);
     // The first gateway releases its lease.
     store.lease().release(two).await.unwrap();
-    assert!(!store.lease().acquire(two, 60).await.unwrap(), "only the holder can release the lease");
+    assert!(
+        !store.lease().acquire(two, 60).await.unwrap(),
+        "only the holder can release the lease"
+    );
     store.lease().release(one).await.unwrap();
-    let taken = tokio::join!(store.lease().acquire(one, 60), store.lease().acquire(two, 60));
+    let taken = tokio::join!(
+        store.lease().acquire(one, 60),
+        store.lease().acquire(two, 60)
+    );
     let taken = (taken.0.unwrap(), taken.1.unwrap());
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };
-    assert!(!save(other, &[("a", "3")]).await, "it does not hold the lease");
+    assert!(
+        !save(other, &[("a", "3")]).await,
+        "it does not hold the lease"
+    );
     assert!(save(holder, &[("a", "4")]).await);
     assert_eq!(store.notifier().load_state().await.unwrap()["a"], "4");
 }
@@ -893,12 +1583,21 @@ async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {
     store.observations().save(one.id, 1, "old").await.unwrap();
     store.observations().save(one.id, 2, "new").await.unwrap();
     let mut expected = vec![
-        ObservationSummary { gateway: one.id, created_ms: Some(2) },
-        ObservationSummary { gateway: two.id, created_ms: None },
+        ObservationSummary {
+            gateway: one.id,
+            created_ms: Some(2),
+        },
+        ObservationSummary {
+            gateway: two.id,
+            created_ms: None,
+        },
     ];
     expected.sort_by_key(|sight| sight.gateway.to_string());
     assert_eq!(store.observations().list().await.unwrap(), expected);
-    assert_eq!(store.observations().get(one.id).await.unwrap().as_deref(), Some("new"));
+    assert_eq!(
+        store.observations().get(one.id).await.unwrap().as_deref(),
+        Some("new")
+    );
     store.gateways().deregister(one.id).await.unwrap();
     assert_eq!(store.observations().list().await.unwrap().len(), 1);
     assert_eq!(store.observations().get(one.id).await.unwrap(), None);
@@ -914,7 +1613,10 @@ async fn change_by_other_gateway_triggers_notification() {
     notifications.changed().await.unwrap();
     notifications.mark_unchanged();
     create_group(&fixture.store, 1).await;
-    tokio::time::timeout(std::time::Duration::from_secs(5), notifications.changed()).await.unwrap().unwrap();
+    tokio::time::timeout(std::time::Duration::from_secs(5), notifications.changed())
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {
@@ -933,23 +1635,59 @@ async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {
 
 async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
     let store = &fixture.store;
-    let change = IdempotentRequest { user: UserId::from_random(1), key: [1; 32], request: [2; 32] };
+    let change = IdempotentRequest {
+        user: UserId::from_random(1),
+        key: [1; 32],
+        request: [2; 32],
+    };
     let begin = async |change, hours: u64| {
-        store.idempotency_keys().claim(&change, (NOW + hours * 3_600) * 1_000).await.unwrap()
+        store
+            .idempotency_keys()
+            .claim(&change, (NOW + hours * 3_600) * 1_000)
+            .await
+            .unwrap()
     };
     let both = <[_; 2]>::from(tokio::join!(begin(change, 0), begin(change, 0)));
     assert!(
         both.contains(&IdempotencyState::New) && both.contains(&IdempotencyState::InProgress),
         "{both:?}"
     );
-    assert_eq!(begin(IdempotentRequest { request: [3; 32], ..change }, 0).await, IdempotencyState::Conflict);
     assert_eq!(
-        begin(IdempotentRequest { user: UserId::from_random(2), ..change }, 0).await,
+        begin(
+            IdempotentRequest {
+                request: [3; 32],
+                ..change
+            },
+            0
+        )
+        .await,
+        IdempotencyState::Conflict
+    );
+    assert_eq!(
+        begin(
+            IdempotentRequest {
+                user: UserId::from_random(2),
+                ..change
+            },
+            0
+        )
+        .await,
         IdempotencyState::New
     );
-    store.idempotency_keys().complete_or_release(&change, None).await.unwrap();
+    store
+        .idempotency_keys()
+        .complete_or_release(&change, None)
+        .await
+        .unwrap();
     assert_eq!(begin(change, 0).await, IdempotencyState::New);
-    store.idempotency_keys().complete_or_release(&change, Some("done")).await.unwrap();
-    assert_eq!(begin(change, 23).await, IdempotencyState::Completed("done".into()));
+    store
+        .idempotency_keys()
+        .complete_or_release(&change, Some("done"))
+        .await
+        .unwrap();
+    assert_eq!(
+        begin(change, 23).await,
+        IdempotencyState::Completed("done".into())
+    );
     assert_eq!(begin(change, 25).await, IdempotencyState::New);
 }

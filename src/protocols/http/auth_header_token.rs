@@ -29,7 +29,12 @@ mod tests {
     fn token_is_parsed_from_bearer_and_basic_credentials() {
         let read = |text: &str| parse_token(&HeaderValue::from_str(text).unwrap());
         let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
-        for text in ["Bearer wrn_a".to_owned(), basic("x:wrn_a"), basic("wrn_a:"), basic("wrn_a")] {
+        for text in [
+            "Bearer wrn_a".to_owned(),
+            basic("x:wrn_a"),
+            basic("wrn_a:"),
+            basic("wrn_a"),
+        ] {
             assert_eq!(read(&text).as_deref(), Some("wrn_a"), "{text}");
         }
         let latin1 = format!("Basic {}", BASE64_STANDARD.encode(b"J\xfcrgen:wrn_a"));

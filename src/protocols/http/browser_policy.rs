@@ -89,8 +89,8 @@ impl OriginRewriter {
             return Ok(());
         }
         // Browsers omit Fetch Metadata over plain HTTP, but mark navigations with `Upgrade-Insecure-Requests`.
-        let is_browser =
-            headers.contains_key(FETCH_SITE) || headers.contains_key(header::UPGRADE_INSECURE_REQUESTS);
+        let is_browser = headers.contains_key(FETCH_SITE)
+            || headers.contains_key(header::UPGRADE_INSECURE_REQUESTS);
         if is_browser && policy.shares_host_with_customers {
             return Err(BrowserRefusal::HostNameRequired);
         }
@@ -105,7 +105,9 @@ impl OriginRewriter {
         let changes_state = !method.is_safe() || headers.contains_key(header::UPGRADE);
         // Other pages may link to a private response, but not embed it or read it through the application's
         // CORS headers.
-        let is_link = headers.get(FETCH_DEST).is_some_and(|destination| destination == "document");
+        let is_link = headers
+            .get(FETCH_DEST)
+            .is_some_and(|destination| destination == "document");
         let is_private_read = (is_ambient || policy.is_protected) && !is_link;
         if (changes_state || is_private_read) && self.is_cross_origin(headers) {
             return Err(BrowserRefusal::CrossOrigin);
@@ -116,22 +118,38 @@ impl OriginRewriter {
     /// Returns whether a page of another origin triggered the request.
     pub fn is_cross_origin(&self, headers: &HeaderMap) -> bool {
         let own = self.public.url();
-        let is_same_origin = headers.get(FETCH_SITE).is_some_and(|site| site == "same-origin");
+        let is_same_origin = headers
+            .get(FETCH_SITE)
+            .is_some_and(|site| site == "same-origin");
         // `Referrer-Policy: no-referrer` makes a page's own forms send `Origin: null`.
         let is_own = |origin: &HeaderValue| {
-            origin.as_bytes().eq_ignore_ascii_case(own.as_bytes()) || is_same_origin && origin == "null"
+            origin.as_bytes().eq_ignore_ascii_case(own.as_bytes())
+                || is_same_origin && origin == "null"
         };
         !headers.get_all(header::ORIGIN).iter().all(is_own)
-            || headers.get_all(FETCH_SITE).iter().any(|site| site != "same-origin" && site != "none")
+            || headers
+                .get_all(FETCH_SITE)
+                .iter()
+                .any(|site| site != "same-origin" && site != "none")
     }
 }
 
 /// Makes browsers render a response in an opaque origin, without scripts or forms (CSP Level 3, section
 /// 6.3.2). A directory index needs `allows_downloads` for its links to work.
 pub fn sandbox_response(headers: &mut HeaderMap, allows_downloads: bool) {
-    let policy = if allows_downloads { "sandbox allow-downloads" } else { "sandbox" };
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    let policy = if allows_downloads {
+        "sandbox allow-downloads"
+    } else {
+        "sandbox"
+    };
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(policy),
+    );
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
 }
 
 #[cfg(test)]
@@ -139,23 +157,47 @@ mod tests {
     use super::{BrowserRefusal::*, CredentialKind::*, *};
     use crate::http::Origin;
 
-    const PROTECTED: BrowserPolicy<'static> =
-        BrowserPolicy { ports: &[443], is_protected: true, shares_host_with_customers: false };
-    const OPEN: BrowserPolicy<'static> = BrowserPolicy { is_protected: false, ..PROTECTED };
+    const PROTECTED: BrowserPolicy<'static> = BrowserPolicy {
+        ports: &[443],
+        is_protected: true,
+        shares_host_with_customers: false,
+    };
+    const OPEN: BrowserPolicy<'static> = BrowserPolicy {
+        is_protected: false,
+        ..PROTECTED
+    };
 
     /// `request` is a method, followed by `name=value` for each header. The result must be the same in every host mode.
-    #[allow(clippy::unwrap_in_result, reason = "malformed input is a bug in the test")]
-    fn check(request: &str, credential: CredentialKind, policy: BrowserPolicy<'_>) -> Option<BrowserRefusal> {
+    #[allow(
+        clippy::unwrap_in_result,
+        reason = "malformed input is a bug in the test"
+    )]
+    fn check(
+        request: &str,
+        credential: CredentialKind,
+        policy: BrowserPolicy<'_>,
+    ) -> Option<BrowserRefusal> {
         let mut words = request.split(' ');
         let method: Method = words.next().unwrap_or_default().parse().unwrap();
         let headers: HeaderMap = words
             .map(|word| word.split_once('=').unwrap())
-            .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap()))
+            .map(|(name, value)| {
+                (
+                    name.parse::<HeaderName>().unwrap(),
+                    value.parse::<HeaderValue>().unwrap(),
+                )
+            })
             .collect();
         let [rewritten, preserved] = ["on", "preserve_host=on"].map(|http| {
             let outside = Origin::new(true, "erp.example");
-            let faces = OriginRewriter::new(&"erp.corp:80".parse().unwrap(), &http.parse().unwrap(), outside);
-            faces.check_browser(&method, &headers, credential, policy).err()
+            let faces = OriginRewriter::new(
+                &"erp.corp:80".parse().unwrap(),
+                &http.parse().unwrap(),
+                outside,
+            );
+            faces
+                .check_browser(&method, &headers, credential, policy)
+                .err()
         });
         assert_eq!(rewritten, preserved, "{request}");
         rewritten
@@ -172,8 +214,16 @@ mod tests {
             "MOVE origin=https://erp.example sec-fetch-site=cross-site",
             "GET upgrade=websocket origin=https://evil.example",
         ] {
-            assert_eq!(check(request, Ambient, PROTECTED), Some(CrossOrigin), "{request}");
-            assert_eq!(check(request, Missing, OPEN), Some(CrossOrigin), "{request}");
+            assert_eq!(
+                check(request, Ambient, PROTECTED),
+                Some(CrossOrigin),
+                "{request}"
+            );
+            assert_eq!(
+                check(request, Missing, OPEN),
+                Some(CrossOrigin),
+                "{request}"
+            );
             assert_eq!(check(request, Explicit, PROTECTED), None, "{request}");
         }
     }
@@ -185,8 +235,16 @@ mod tests {
             "GET sec-fetch-site=same-site sec-fetch-dest=script",
             "GET sec-fetch-site=same-site sec-fetch-dest=iframe",
         ] {
-            assert_eq!(check(request, Ambient, OPEN), Some(CrossOrigin), "{request}");
-            assert_eq!(check(request, Missing, PROTECTED), Some(CrossOrigin), "{request}");
+            assert_eq!(
+                check(request, Ambient, OPEN),
+                Some(CrossOrigin),
+                "{request}"
+            );
+            assert_eq!(
+                check(request, Missing, PROTECTED),
+                Some(CrossOrigin),
+                "{request}"
+            );
             assert_eq!(check(request, Missing, OPEN), None, "{request}");
         }
     }
@@ -206,18 +264,41 @@ mod tests {
 
     #[test]
     fn forwarded_port_gets_neither_a_prompt_nor_ambient_access() {
-        let forwarded = BrowserPolicy { ports: &[8443], ..PROTECTED };
+        let forwarded = BrowserPolicy {
+            ports: &[8443],
+            ..PROTECTED
+        };
         assert_eq!(check("GET", Ambient, forwarded), Some(PortMismatch));
-        assert_eq!(check("GET sec-fetch-site=none", Missing, forwarded), Some(PortMismatch));
+        assert_eq!(
+            check("GET sec-fetch-site=none", Missing, forwarded),
+            Some(PortMismatch)
+        );
         assert_eq!(check("GET", Explicit, forwarded), None);
-        assert_eq!(check("GET", Ambient, BrowserPolicy { ports: &[8443, 443], ..PROTECTED }), None);
+        assert_eq!(
+            check(
+                "GET",
+                Ambient,
+                BrowserPolicy {
+                    ports: &[8443, 443],
+                    ..PROTECTED
+                }
+            ),
+            None
+        );
     }
 
     #[test]
     fn browsers_cannot_use_a_host_that_customers_share() {
-        let shared = BrowserPolicy { shares_host_with_customers: true, ..OPEN };
+        let shared = BrowserPolicy {
+            shares_host_with_customers: true,
+            ..OPEN
+        };
         for request in ["GET sec-fetch-site=none", "GET upgrade-insecure-requests=1"] {
-            assert_eq!(check(request, Missing, shared), Some(HostNameRequired), "{request}");
+            assert_eq!(
+                check(request, Missing, shared),
+                Some(HostNameRequired),
+                "{request}"
+            );
         }
         assert_eq!(check("GET", Ambient, shared), None);
     }

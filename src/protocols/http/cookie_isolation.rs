@@ -34,19 +34,31 @@ impl CookieScope {
     /// section 8.2.3).
     pub(super) fn rewrite_request(&self, headers: &mut HeaderMap, is_tls: bool) {
         let prefix = self.prefix(is_tls);
-        let lines: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let lines: Vec<&[u8]> = headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
         let line = lines.join(&b"; "[..]);
         let renamed: Vec<&[u8]> = split_fields(&line)
-            .filter_map(|pair| pair.trim_ascii_start().strip_prefix(prefix.as_ref()?.as_bytes()))
+            .filter_map(|pair| {
+                pair.trim_ascii_start()
+                    .strip_prefix(prefix.as_ref()?.as_bytes())
+            })
             .collect();
         // A page on another port can set a cookie under the original name.
         let renamed_names: std::collections::BTreeSet<&[u8]> =
             renamed.iter().map(|pair| name_of(pair)).collect();
-        let others =
-            split_fields(&line).filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)));
+        let others = split_fields(&line)
+            .filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)));
         let others = others.collect::<Vec<_>>().join(&b';');
         let others = Some(others.trim_ascii()).filter(|others| !others.is_empty());
-        let line = renamed.iter().copied().chain(others).collect::<Vec<_>>().join(&b"; "[..]);
+        let line = renamed
+            .iter()
+            .copied()
+            .chain(others)
+            .collect::<Vec<_>>()
+            .join(&b"; "[..]);
         headers.remove(COOKIE);
         if let (false, Ok(line)) = (line.is_empty(), HeaderValue::from_bytes(&line)) {
             headers.insert(COOKIE, line);
@@ -57,7 +69,10 @@ impl CookieScope {
     pub(super) fn rewrite_response(&self, headers: &mut HeaderMap, is_tls: bool) {
         let lines: Vec<HeaderValue> = headers.get_all(SET_COOKIE).iter().cloned().collect();
         headers.remove(SET_COOKIE);
-        for cookie in lines.iter().flat_map(|line| self.rewrite_cookie(line.as_bytes(), is_tls)) {
+        for cookie in lines
+            .iter()
+            .flat_map(|line| self.rewrite_cookie(line.as_bytes(), is_tls))
+        {
             if let Ok(value) = HeaderValue::from_bytes(&cookie) {
                 headers.append(SET_COOKIE, value);
             }
@@ -76,8 +91,9 @@ impl CookieScope {
             is_named(part, "secure")
                 || is_named(part, "samesite") && value_of(part).eq_ignore_ascii_case(b"none")
         };
-        let mut attributes: Vec<&[u8]> =
-            parts.filter(|part| !is_named(part, "domain") && (is_tls || !needs_tls(part))).collect();
+        let mut attributes: Vec<&[u8]> = parts
+            .filter(|part| !is_named(part, "domain") && (is_tls || !needs_tls(part)))
+            .collect();
         if is_tls && !attributes.iter().any(|part| is_named(part, "secure")) {
             attributes.push(b" Secure");
         }
@@ -87,14 +103,22 @@ impl CookieScope {
             cookie.push(b';');
             cookie.extend_from_slice(attribute);
         }
-        let Some(prefix) = self.prefix(is_tls) else { return vec![cookie] };
+        let Some(prefix) = self.prefix(is_tls) else {
+            return vec![cookie];
+        };
         if matches!(self, Self::All(_)) || has("httponly") {
             return vec![[prefix.as_bytes(), &cookie[..]].concat()];
         }
         // This may replace or delete a cookie that had `HttpOnly`, whose renamed copy would take precedence in
         // requests. The last `Max-Age` wins.
-        let deletion =
-            [prefix.as_bytes(), name_of(pair), b"=", &cookie[pair.len()..], b"; Max-Age=0"].concat();
+        let deletion = [
+            prefix.as_bytes(),
+            name_of(pair),
+            b"=",
+            &cookie[pair.len()..],
+            b"; Max-Age=0",
+        ]
+        .concat();
         vec![cookie, deletion]
     }
 
@@ -102,8 +126,13 @@ impl CookieScope {
     ///
     /// `__Secure-` keeps a plain HTTP page on another port from setting the cookie. Resource names never contain `~`.
     fn prefix(&self, is_tls: bool) -> Option<String> {
-        let (Self::HttpOnly(resource) | Self::All(resource)) = self else { return None };
-        Some(format!("__{}warren-{resource}~", if is_tls { "Secure-" } else { "" }))
+        let (Self::HttpOnly(resource) | Self::All(resource)) = self else {
+            return None;
+        };
+        Some(format!(
+            "__{}warren-{resource}~",
+            if is_tls { "Secure-" } else { "" }
+        ))
     }
 }
 
@@ -113,11 +142,17 @@ fn split_fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn name_of(pair: &[u8]) -> &[u8] {
-    pair.split(|byte| *byte == b'=').next().unwrap_or_default().trim_ascii()
+    pair.split(|byte| *byte == b'=')
+        .next()
+        .unwrap_or_default()
+        .trim_ascii()
 }
 
 fn value_of(pair: &[u8]) -> &[u8] {
-    pair.splitn(2, |byte| *byte == b'=').nth(1).unwrap_or_default().trim_ascii()
+    pair.splitn(2, |byte| *byte == b'=')
+        .nth(1)
+        .unwrap_or_default()
+        .trim_ascii()
 }
 
 fn is_named(pair: &[u8], name: &str) -> bool {
@@ -127,7 +162,8 @@ fn is_named(pair: &[u8], name: &str) -> bool {
 fn is_reserved(pair: &[u8]) -> bool {
     let pair = pair.trim_ascii_start();
     RESERVED_PREFIXES.iter().any(|prefix| {
-        pair.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+        pair.get(..prefix.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
     })
 }
 
@@ -137,19 +173,26 @@ mod tests {
 
     fn rewritten_set_cookies(scope: &CookieScope, line: &[u8]) -> Vec<String> {
         let cookies = scope.rewrite_cookie(line, true);
-        cookies.iter().map(|cookie| String::from_utf8_lossy(cookie).into_owned()).collect()
+        cookies
+            .iter()
+            .map(|cookie| String::from_utf8_lossy(cookie).into_owned())
+            .collect()
     }
 
     fn forwarded_cookies(scope: &CookieScope, line: &'static str) -> Option<String> {
         let mut headers = HeaderMap::from_iter([(COOKIE, HeaderValue::from_static(line))]);
         scope.rewrite_request(&mut headers, true);
-        headers.get(COOKIE).map(|line| line.to_str().unwrap().to_owned())
+        headers
+            .get(COOKIE)
+            .map(|line| line.to_str().unwrap().to_owned())
     }
 
     #[test]
     fn domain_attribute_is_removed_even_if_the_cookie_is_not_text() {
-        let cookies =
-            rewritten_set_cookies(&CookieScope::OwnHost, b"a=\xff;\tDOMAIN = apps.example.com; Path=/");
+        let cookies = rewritten_set_cookies(
+            &CookieScope::OwnHost,
+            b"a=\xff;\tDOMAIN = apps.example.com; Path=/",
+        );
         assert_eq!(cookies, ["a=\u{fffd}; Path=/; Secure"]);
     }
 
@@ -160,7 +203,10 @@ mod tests {
         assert_eq!(forwarded_cookies(&scope, cookie).as_deref(), Some(cookie));
         assert_eq!(
             rewritten_set_cookies(&scope, cookie.as_bytes()),
-            [format!("{cookie}; Secure"), "__Secure-warren-erp~a=;c\";d=e; Secure; Max-Age=0".to_owned()]
+            [
+                format!("{cookie}; Secure"),
+                "__Secure-warren-erp~a=;c\";d=e; Secure; Max-Age=0".to_owned()
+            ]
         );
     }
 
@@ -175,7 +221,10 @@ mod tests {
             "nameless",
             "",
         ] {
-            assert!(rewritten_set_cookies(&CookieScope::OwnHost, line.as_bytes()).is_empty(), "{line}");
+            assert!(
+                rewritten_set_cookies(&CookieScope::OwnHost, line.as_bytes()).is_empty(),
+                "{line}"
+            );
         }
     }
 
@@ -189,13 +238,22 @@ mod tests {
         );
         assert_eq!(
             rewritten_set_cookies(&erp, b"theme=dark"),
-            ["theme=dark; Secure", "__Secure-warren-erp~theme=; Secure; Max-Age=0"]
+            [
+                "theme=dark; Secure",
+                "__Secure-warren-erp~theme=; Secure; Max-Age=0"
+            ]
         );
-        assert_eq!(rewritten_set_cookies(&wiki, b"theme=dark"), ["__Secure-warren-wiki~theme=dark; Secure"]);
+        assert_eq!(
+            rewritten_set_cookies(&wiki, b"theme=dark"),
+            ["__Secure-warren-wiki~theme=dark; Secure"]
+        );
         let sent = "sid=planted; __Secure-warren-erp~sid=1; __Host-warren-session=x; a=2";
         assert_eq!(forwarded_cookies(&erp, sent).as_deref(), Some("sid=1; a=2"));
         for scope in [wiki, CookieScope::OwnHost] {
-            assert_eq!(forwarded_cookies(&scope, "__Secure-warren-erp~sid=1; __Host-warren-login=x"), None);
+            assert_eq!(
+                forwarded_cookies(&scope, "__Secure-warren-erp~sid=1; __Host-warren-login=x"),
+                None
+            );
         }
     }
 
@@ -203,7 +261,10 @@ mod tests {
     fn deletion_without_http_only_also_deletes_the_renamed_cookie() {
         assert_eq!(
             rewritten_set_cookies(&CookieScope::HttpOnly("erp".into()), b"sid=; Path=/a"),
-            ["sid=; Path=/a; Secure", "__Secure-warren-erp~sid=; Path=/a; Secure; Max-Age=0"]
+            [
+                "sid=; Path=/a; Secure",
+                "__Secure-warren-erp~sid=; Path=/a; Secure; Max-Age=0"
+            ]
         );
     }
 }

@@ -103,32 +103,59 @@ pub fn sanitize_credentialed_request(
     if is_refused_method(&head.method) {
         return Err(UnsafeRequest::Method);
     }
-    let authority = if route.preserve_host { requested_host(head) } else { Some(route.authority) };
+    let authority = if route.preserve_host {
+        requested_host(head)
+    } else {
+        Some(route.authority)
+    };
     let authority = authority.ok_or(UnsafeRequest::Target)?.to_owned();
     let host = HeaderValue::from_str(&authority).map_err(|_| UnsafeRequest::Target)?;
     let path = head.uri.path();
-    if !(path.starts_with('/') || (path == "*" && head.method == Method::OPTIONS && !route.is_http2)) {
+    if !(path.starts_with('/')
+        || (path == "*" && head.method == Method::OPTIONS && !route.is_http2))
+    {
         return Err(UnsafeRequest::Target);
     }
     let scheme = if route.is_tls { "https" } else { "http" };
-    let origin = if route.is_http2 { format!("{scheme}://{authority}") } else { String::new() };
-    let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    head.uri = format!("{origin}{path}{query}").parse().map_err(|_| UnsafeRequest::Target)?;
-    head.version = if route.is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
+    let origin = if route.is_http2 {
+        format!("{scheme}://{authority}")
+    } else {
+        String::new()
+    };
+    let query = head
+        .uri
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
+    head.uri = format!("{origin}{path}{query}")
+        .parse()
+        .map_err(|_| UnsafeRequest::Target)?;
+    head.version = if route.is_http2 {
+        Version::HTTP_2
+    } else {
+        Version::HTTP_11
+    };
 
     let is_waiting = expects_continue(head);
     let headers = &mut head.headers;
     let has_body = body_length != Some(0);
-    let was_framed =
-        headers.contains_key(header::CONTENT_LENGTH) || headers.contains_key(header::TRANSFER_ENCODING);
+    let was_framed = headers.contains_key(header::CONTENT_LENGTH)
+        || headers.contains_key(header::TRANSFER_ENCODING);
     let upgrade = allowed_upgrade_header(headers);
-    let proto = headers.get(FORWARDED_PROTO).filter(|proto| *proto == "http" || *proto == "https").cloned();
+    let proto = headers
+        .get(FORWARDED_PROTO)
+        .filter(|proto| *proto == "http" || *proto == "https")
+        .cloned();
     // Only the gateway knows who the caller is.
-    let caller =
-        [FORWARDED_FOR, CALLER_HEADER].map(|name| headers.get(&name).cloned().map(|value| (name, value)));
+    let caller = [FORWARDED_FOR, CALLER_HEADER]
+        .map(|name| headers.get(&name).cloned().map(|value| (name, value)));
     remove_untrusted_headers(headers);
     headers.extend(caller.into_iter().flatten());
-    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved_header(name)).cloned().collect();
+    let reserved: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| is_reserved_header(name))
+        .cloned()
+        .collect();
     for name in reserved {
         headers.remove(name);
     }
@@ -143,11 +170,17 @@ pub fn sanitize_credentialed_request(
     }
     if route.is_http2 {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        return Ok(PreparedRequest { authority, closes_connection: false });
+        return Ok(PreparedRequest {
+            authority,
+            closes_connection: false,
+        });
     }
     headers.insert(header::HOST, host);
     if body_length.is_none() {
-        headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        headers.insert(
+            header::TRANSFER_ENCODING,
+            HeaderValue::from_static("chunked"),
+        );
     }
     if has_body {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -158,14 +191,19 @@ pub fn sanitize_credentialed_request(
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, upgrade);
     }
-    Ok(PreparedRequest { authority, closes_connection: has_body })
+    Ok(PreparedRequest {
+        authority,
+        closes_connection: has_body,
+    })
 }
 
 /// Returns whether this header is reserved for [`sanitize_credentialed_request`] to set. A reserved header
 /// cannot be used to send a credential.
 pub fn is_reserved_header(name: &HeaderName) -> bool {
     let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
-    RESERVED_HEADERS.iter().any(|reserved| letters().eq(reserved.bytes()))
+    RESERVED_HEADERS
+        .iter()
+        .any(|reserved| letters().eq(reserved.bytes()))
 }
 
 /// Returns the host that the request names.
@@ -176,16 +214,29 @@ fn requested_host(head: &request::Parts) -> Option<&str> {
         return Some(authority.as_str());
     }
     let mut hosts = head.headers.get_all(header::HOST).iter();
-    hosts.next().filter(|_| hosts.next().is_none())?.to_str().ok()
+    hosts
+        .next()
+        .filter(|_| hosts.next().is_none())?
+        .to_str()
+        .ok()
 }
 
 fn allowed_upgrade_header(headers: &HeaderMap) -> Option<HeaderValue> {
     let is_refused = |protocol: &str| {
-        let name = protocol.split(['/', '-', ' ', '\t', ';']).next().unwrap_or_default();
-        REFUSED_UPGRADES.iter().any(|refused| name.eq_ignore_ascii_case(refused))
+        let name = protocol
+            .split(['/', '-', ' ', '\t', ';'])
+            .next()
+            .unwrap_or_default();
+        REFUSED_UPGRADES
+            .iter()
+            .any(|refused| name.eq_ignore_ascii_case(refused))
     };
-    let is_safe = is_upgrade_request(headers) && !header_tokens(headers, &header::UPGRADE).any(is_refused);
-    headers.get(header::UPGRADE).filter(|value| is_safe && value.to_str().is_ok()).cloned()
+    let is_safe =
+        is_upgrade_request(headers) && !header_tokens(headers, &header::UPGRADE).any(is_refused);
+    headers
+        .get(header::UPGRADE)
+        .filter(|value| is_safe && value.to_str().is_ok())
+        .cloned()
 }
 
 #[cfg(test)]
@@ -194,8 +245,12 @@ mod tests {
 
     use super::*;
 
-    const ROUTE: UpstreamRoute<'static> =
-        UpstreamRoute { authority: "erp.corp:8080", preserve_host: false, is_tls: true, is_http2: false };
+    const ROUTE: UpstreamRoute<'static> = UpstreamRoute {
+        authority: "erp.corp:8080",
+        preserve_host: false,
+        is_tls: true,
+        is_http2: false,
+    };
 
     fn request(method: &str, target: &str, headers: &[(&str, &str)]) -> request::Parts {
         let mut request = Request::builder().method(method).uri(target);
@@ -206,8 +261,9 @@ mod tests {
     }
 
     fn lines(head: &request::Parts) -> Vec<String> {
-        let line =
-            |(name, value): (&HeaderName, &HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
+        let line = |(name, value): (&HeaderName, &HeaderValue)| {
+            format!("{name}: {}", value.to_str().unwrap())
+        };
         let mut lines: Vec<String> = head.headers.iter().map(line).collect();
         lines.sort();
         lines
@@ -216,47 +272,95 @@ mod tests {
     #[test]
     fn reflecting_and_tunneling_methods_are_refused_in_any_case() {
         for method in ["TRACE", "trace", "Track", "connect"] {
-            let refused = sanitize_credentialed_request(&mut request(method, "/", &[]), Some(0), ROUTE);
+            let refused =
+                sanitize_credentialed_request(&mut request(method, "/", &[]), Some(0), ROUTE);
             assert_eq!(refused, Err(UnsafeRequest::Method), "{method}");
         }
     }
 
     #[test]
     fn host_is_set_and_override_headers_are_removed() {
-        let overrides =
-            ["host", "Host", "X-Forwarded-Host", "x_forwarded.host", "Forwarded", "X-HTTP-Method-Override"];
+        let overrides = [
+            "host",
+            "Host",
+            "X-Forwarded-Host",
+            "x_forwarded.host",
+            "Forwarded",
+            "X-HTTP-Method-Override",
+        ];
         let mut headers = overrides.map(|name| (name, "other.corp")).to_vec();
         headers.push(("accept", "*/*"));
         let mut head = request("GET", "http://other.corp/a?b", &headers);
         let prepared = sanitize_credentialed_request(&mut head, Some(0), ROUTE).unwrap();
-        assert_eq!(prepared, PreparedRequest { authority: "erp.corp:8080".into(), closes_connection: false });
+        assert_eq!(
+            prepared,
+            PreparedRequest {
+                authority: "erp.corp:8080".into(),
+                closes_connection: false
+            }
+        );
         assert_eq!(head.uri, "/a?b");
         assert_eq!(lines(&head), ["accept: */*", "host: erp.corp:8080"]);
 
         let mut head = request("GET", "http://other.corp/a", &[("host", "other.corp")]);
-        sanitize_credentialed_request(&mut head, Some(0), UpstreamRoute { is_http2: true, ..ROUTE }).unwrap();
+        sanitize_credentialed_request(
+            &mut head,
+            Some(0),
+            UpstreamRoute {
+                is_http2: true,
+                ..ROUTE
+            },
+        )
+        .unwrap();
         assert_eq!(head.uri, "https://erp.corp:8080/a");
         assert_eq!(lines(&head), ["te: trailers"]);
     }
 
     #[test]
     fn preserved_host_must_be_unique() {
-        let route = UpstreamRoute { preserve_host: true, ..ROUTE };
-        let mut head = request("GET", "/", &[("host", "a.example"), ("x-forwarded-host", "b.example")]);
-        assert_eq!(sanitize_credentialed_request(&mut head, Some(0), route).unwrap().authority, "a.example");
-        assert_eq!(lines(&head), ["host: a.example", "x-forwarded-host: a.example"]);
+        let route = UpstreamRoute {
+            preserve_host: true,
+            ..ROUTE
+        };
+        let mut head = request(
+            "GET",
+            "/",
+            &[("host", "a.example"), ("x-forwarded-host", "b.example")],
+        );
+        assert_eq!(
+            sanitize_credentialed_request(&mut head, Some(0), route)
+                .unwrap()
+                .authority,
+            "a.example"
+        );
+        assert_eq!(
+            lines(&head),
+            ["host: a.example", "x-forwarded-host: a.example"]
+        );
         for headers in [&[][..], &[("host", "a.example"), ("host", "b.example")]] {
-            let refused = sanitize_credentialed_request(&mut request("GET", "/", headers), Some(0), route);
+            let refused =
+                sanitize_credentialed_request(&mut request("GET", "/", headers), Some(0), route);
             assert_eq!(refused, Err(UnsafeRequest::Target));
         }
     }
 
     #[test]
     fn body_is_reframed_and_closes_the_connection() {
-        let framing = [("content-length", "9"), ("transfer-encoding", "x, chunked"), ("content_length", "7")];
-        for (length, expected) in [(Some(3), "content-length: 3"), (None, "transfer-encoding: chunked")] {
+        let framing = [
+            ("content-length", "9"),
+            ("transfer-encoding", "x, chunked"),
+            ("content_length", "7"),
+        ];
+        for (length, expected) in [
+            (Some(3), "content-length: 3"),
+            (None, "transfer-encoding: chunked"),
+        ] {
             let mut head = request("POST", "/", &framing);
-            assert!(sanitize_credentialed_request(&mut head, length, ROUTE).unwrap().closes_connection);
+            assert!(
+                sanitize_credentialed_request(&mut head, length, ROUTE)
+                    .unwrap()
+                    .closes_connection
+            );
             let mut lines = lines(&head);
             lines.retain(|line| !line.starts_with("host"));
             assert_eq!(lines, ["connection: close", expected]);
@@ -265,12 +369,23 @@ mod tests {
 
     #[test]
     fn upgrades_to_http_are_removed() {
-        for (protocol, is_kept) in
-            [("websocket", true), ("SPDY/3.1", true), ("h2c", false), ("TLS/1.2", false)]
-        {
-            let mut head = request("GET", "/", &[("connection", "upgrade"), ("upgrade", protocol)]);
+        for (protocol, is_kept) in [
+            ("websocket", true),
+            ("SPDY/3.1", true),
+            ("h2c", false),
+            ("TLS/1.2", false),
+        ] {
+            let mut head = request(
+                "GET",
+                "/",
+                &[("connection", "upgrade"), ("upgrade", protocol)],
+            );
             sanitize_credentialed_request(&mut head, Some(0), ROUTE).unwrap();
-            assert_eq!(head.headers.contains_key(header::UPGRADE), is_kept, "{protocol}");
+            assert_eq!(
+                head.headers.contains_key(header::UPGRADE),
+                is_kept,
+                "{protocol}"
+            );
         }
     }
 }

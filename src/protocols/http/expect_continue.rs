@@ -50,11 +50,17 @@ pub fn defer_body_until_continue<B>(
         }
     });
     let waiting: BoxFuture<'static, ()> = Box::pin(async move {
-        if timeout(CONTINUE_TIMEOUT, continued.cancelled()).await.is_err() {
+        if timeout(CONTINUE_TIMEOUT, continued.cancelled())
+            .await
+            .is_err()
+        {
             continued.cancel();
         }
     });
-    request.map(|body| DeferredBody { body, waiting: Some(waiting) })
+    request.map(|body| DeferredBody {
+        body,
+        waiting: Some(waiting),
+    })
 }
 
 impl<B: Body + Unpin> Body for DeferredBody<B> {

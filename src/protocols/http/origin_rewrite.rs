@@ -29,7 +29,10 @@ impl Origin {
     pub fn new(is_tls: bool, authority: &str) -> Self {
         let authority = authority.to_ascii_lowercase();
         let default_port = if is_tls { ":443" } else { ":80" };
-        let authority = authority.strip_suffix(default_port).map(str::to_owned).unwrap_or(authority);
+        let authority = authority
+            .strip_suffix(default_port)
+            .map(str::to_owned)
+            .unwrap_or(authority);
         Self { is_tls, authority }
     }
 
@@ -59,7 +62,8 @@ impl Origin {
     /// Returns whether the origin has this port. An HTTP/1.0 request without `Host` matches any.
     pub(super) fn has_port(&self, port: u16) -> bool {
         let default = if self.is_tls { 443 } else { 80 };
-        self.authority.is_empty() || self.port().map_or(Some(default), |own| own.parse().ok()) == Some(port)
+        self.authority.is_empty()
+            || self.port().map_or(Some(default), |own| own.parse().ok()) == Some(port)
     }
 
     /// Returns the host without the port.
@@ -75,7 +79,9 @@ impl Origin {
     /// applications behind a proxy often omit it or assume the wrong scheme.
     fn matches_authority(&self, authority: &str) -> bool {
         let (host, port) = split_host_port(authority);
-        let own_port = self.port().unwrap_or(if self.is_tls { "443" } else { "80" });
+        let own_port = self
+            .port()
+            .unwrap_or(if self.is_tls { "443" } else { "80" });
         host.eq_ignore_ascii_case(self.host()) && port.is_none_or(|port| port == own_port)
     }
 }
@@ -86,13 +92,21 @@ impl OriginRewriter {
         let is_tls = http.tls_for(target) != HttpTls::Off;
         let upstream = Origin::new(is_tls, &http.authority_for(target));
         let preserves_host = http.host == HostHeader::Preserve;
-        Self { public, upstream, preserves_host, cookies: CookieScope::OwnHost }
+        Self {
+            public,
+            upstream,
+            preserves_host,
+            cookies: CookieScope::OwnHost,
+        }
     }
 
     /// Creates the rewriter with which an agent sends requests to `fallback`. The gateway addresses every
     /// request to the resource's `first` target, so that target takes the place of the public origin.
     pub fn for_fallback(first: &Target, fallback: &Target, http: &HttpConfig) -> Self {
-        let public = Origin::new(http.tls_for(first) != HttpTls::Off, &http.authority_for(first));
+        let public = Origin::new(
+            http.tls_for(first) != HttpTls::Off,
+            &http.authority_for(first),
+        );
         Self::new(fallback, http, public)
     }
 
@@ -100,7 +114,12 @@ impl OriginRewriter {
     /// upstream server.
     pub fn served_by_agent(public: Origin) -> Self {
         let upstream = Origin::new(false, "localhost");
-        Self { public, upstream, preserves_host: false, cookies: CookieScope::OwnHost }
+        Self {
+            public,
+            upstream,
+            preserves_host: false,
+            cookies: CookieScope::OwnHost,
+        }
     }
 
     /// Sets which of the application's cookies are renamed.
@@ -121,7 +140,8 @@ impl OriginRewriter {
     /// other URL.
     pub(super) fn to_upstream_url(&self, url: &str) -> Option<String> {
         let (scheme, rest) = url.split_once("://")?;
-        let (authority, path) = rest.split_at(rest.find(['/', '?', '#', '>']).unwrap_or(rest.len()));
+        let (authority, path) =
+            rest.split_at(rest.find(['/', '?', '#', '>']).unwrap_or(rest.len()));
         let is_public = scheme.eq_ignore_ascii_case(self.public.scheme())
             && Origin::new(self.public.is_tls, authority) == self.public;
         is_public.then(|| self.upstream.url() + path)
@@ -130,14 +150,20 @@ impl OriginRewriter {
     /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for any other
     /// URL.
     pub(super) fn to_relative_url(&self, url: &str) -> Option<String> {
-        let (_, rest) = url.split_once("//").filter(|(scheme, _)| is_http_scheme(scheme))?;
+        let (_, rest) = url
+            .split_once("//")
+            .filter(|(scheme, _)| is_http_scheme(scheme))?;
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        if !self.upstream.matches_authority(authority) && !self.public.matches_authority(authority) {
+        if !self.upstream.matches_authority(authority) && !self.public.matches_authority(authority)
+        {
             return None;
         }
         // Browsers strip these characters and treat a backslash as a slash. Two leading slashes would name
         // another host.
-        let path: String = path.chars().filter(|c| !matches!(c, '\t' | '\r' | '\n')).collect();
+        let path: String = path
+            .chars()
+            .filter(|c| !matches!(c, '\t' | '\r' | '\n'))
+            .collect();
         Some(match path.strip_prefix('/') {
             Some(rest) if rest.starts_with(['/', '\\']) => format!("/.{path}"),
             Some(_) => path,
@@ -148,21 +174,31 @@ impl OriginRewriter {
     /// Returns the origin of an absolute URL, unless it is exactly the upstream or the public origin.
     pub(super) fn other_origin(&self, url: &str) -> Option<Origin> {
         let (scheme, rest) = url.split_once("://")?;
-        let origin = Origin::new(scheme.eq_ignore_ascii_case("https"), rest.split(['/', '?', '#']).next()?);
+        let origin = Origin::new(
+            scheme.eq_ignore_ascii_case("https"),
+            rest.split(['/', '?', '#']).next()?,
+        );
         (origin != self.upstream && origin != self.public).then_some(origin)
     }
 
     /// Returns whether the caller's `Host` is an IP address, a local name, the application's own or one of
     /// `names`. This prevents DNS rebinding, in which a page points its own host name at a local port.
     pub fn is_trusted_host(&self, names: &[&str]) -> bool {
-        let host = self.public.host().trim_start_matches('[').trim_end_matches(']');
-        let is_known = [self.upstream.host(), "localhost", ""].contains(&host) || names.contains(&host);
+        let host = self
+            .public
+            .host()
+            .trim_start_matches('[')
+            .trim_end_matches(']');
+        let is_known =
+            [self.upstream.host(), "localhost", ""].contains(&host) || names.contains(&host);
         is_known || host.ends_with(".localhost") || host.parse::<std::net::IpAddr>().is_ok()
     }
 }
 
 fn is_http_scheme(text: &str) -> bool {
-    ["", "http:", "https:"].iter().any(|scheme| text.eq_ignore_ascii_case(scheme))
+    ["", "http:", "https:"]
+        .iter()
+        .any(|scheme| text.eq_ignore_ascii_case(scheme))
 }
 
 fn split_host_port(authority: &str) -> (&str, Option<&str>) {
@@ -189,11 +225,23 @@ mod tests {
             ("https://10.0.0.5/a", Some("/a")),
             ("http://GW.example.com:18080", Some("/")),
             ("//10.0.0.5:5000?x", Some("/?x")),
-            ("http://10.0.0.5:5000//evil.example/", Some("/.//evil.example/")),
-            ("http://10.0.0.5:5000/\\evil.example/", Some("/./\\evil.example/")),
-            ("http://10.0.0.5:5000/\t/evil.example/", Some("/.//evil.example/")),
+            (
+                "http://10.0.0.5:5000//evil.example/",
+                Some("/.//evil.example/"),
+            ),
+            (
+                "http://10.0.0.5:5000/\\evil.example/",
+                Some("/./\\evil.example/"),
+            ),
+            (
+                "http://10.0.0.5:5000/\t/evil.example/",
+                Some("/.//evil.example/"),
+            ),
             ("http://10.0.0.5:5001/a", None),
-            ("https://login.example.com/?next=http://10.0.0.5:5000/", None),
+            (
+                "https://login.example.com/?next=http://10.0.0.5:5000/",
+                None,
+            ),
             ("/a", None),
             ("a//b", None),
         ] {
@@ -202,13 +250,23 @@ mod tests {
         let is_trusted = |host: &str| {
             let target = "erp.corp:80".parse().unwrap();
             let public = Origin::new(false, host);
-            OriginRewriter::new(&target, &HttpConfig::default(), public).is_trusted_host(&["site-1.erp"])
+            OriginRewriter::new(&target, &HttpConfig::default(), public)
+                .is_trusted_host(&["site-1.erp"])
         };
-        for host in ["127.0.0.1:19500", "[::1]:1", "localhost:1", "erp.corp", "site-1.erp:80"] {
+        for host in [
+            "127.0.0.1:19500",
+            "[::1]:1",
+            "localhost:1",
+            "erp.corp",
+            "site-1.erp:80",
+        ] {
             assert!(is_trusted(host), "{host}");
         }
         assert!(!is_trusted("evil.example:19500") && !is_trusted("127.0.0.1.evil.example"));
-        assert_eq!(Origin::new(true, "[fd00::1]:443").url(), "https://[fd00::1]");
+        assert_eq!(
+            Origin::new(true, "[fd00::1]:443").url(),
+            "https://[fd00::1]"
+        );
         assert_eq!(Origin::new(false, "[fd00::1]:443").host(), "[fd00::1]");
     }
 }

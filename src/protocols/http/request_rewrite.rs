@@ -9,9 +9,9 @@ use hyper::{
 };
 
 use super::{
-    CALLER_HEADER, OriginRewriter, contains_token, expects_continue, header_tokens, is_upgrade_request,
-    remove_hop_by_hop, remove_untrusted_headers, requires_http2, rewrite_values,
-    untrusted_headers::is_untrusted_header,
+    CALLER_HEADER, OriginRewriter, contains_token, expects_continue, header_tokens,
+    is_upgrade_request, remove_hop_by_hop, remove_untrusted_headers, requires_http2,
+    rewrite_values, untrusted_headers::is_untrusted_header,
 };
 
 /// WebDAV headers that contain URLs on the same server (RFC 4918, sections 10.3 and 10.4).
@@ -31,8 +31,11 @@ impl OriginRewriter {
     /// Removes hop-by-hop and untrusted headers, identifies the caller, and replaces the public origin with
     /// the upstream one.
     pub fn rewrite_request(&self, head: &mut request::Parts, caller: ForwardedCaller<'_>) {
-        let upgrade =
-            head.headers.get(header::UPGRADE).filter(|_| is_upgrade_request(&head.headers)).cloned();
+        let upgrade = head
+            .headers
+            .get(header::UPGRADE)
+            .filter(|_| is_upgrade_request(&head.headers))
+            .cloned();
         let is_http2 = requires_http2(head);
         let is_waiting = expects_continue(head);
         let accepts_trailers = contains_token(&head.headers, &header::TE, "trailers");
@@ -42,16 +45,20 @@ impl OriginRewriter {
             head.headers.remove(header::TRAILER);
         }
         if is_waiting {
-            head.headers.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+            head.headers
+                .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
         }
         if let Some(upgrade) = upgrade {
-            head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            head.headers
+                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);
         }
         if is_http2 || accepts_trailers {
-            head.headers.insert(header::TE, HeaderValue::from_static("trailers"));
+            head.headers
+                .insert(header::TE, HeaderValue::from_static("trailers"));
         }
-        self.cookies.rewrite_request(&mut head.headers, self.public.is_tls());
+        self.cookies
+            .rewrite_request(&mut head.headers, self.public.is_tls());
         self.set_forwarding_headers(&mut head.headers, caller);
         if !self.preserves_host {
             self.replace_origins(&mut head.headers);
@@ -72,8 +79,10 @@ impl OriginRewriter {
             rewrite_values(headers, name, |url| self.to_upstream_url(url));
         }
         rewrite_values(headers, IF, |list| {
-            let parts =
-                list.split('<').map(|part| self.to_upstream_url(part).unwrap_or_else(|| part.to_owned()));
+            let parts = list.split('<').map(|part| {
+                self.to_upstream_url(part)
+                    .unwrap_or_else(|| part.to_owned())
+            });
             Some(parts.collect::<Vec<_>>().join("<"))
         });
     }
@@ -85,10 +94,18 @@ impl OriginRewriter {
         let root = if path.starts_with('?') { "/" } else { "" };
         let scheme = self.upstream.scheme();
         let authority = self.authority();
-        let target = if is_http2 { format!("{scheme}://{authority}{path}") } else { format!("{root}{path}") };
+        let target = if is_http2 {
+            format!("{scheme}://{authority}{path}")
+        } else {
+            format!("{root}{path}")
+        };
         // This cannot fail, because the path comes from a valid URI.
         head.uri = target.parse().unwrap_or_else(|_| Uri::from_static("/"));
-        head.version = if is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
+        head.version = if is_http2 {
+            Version::HTTP_2
+        } else {
+            Version::HTTP_11
+        };
         head.headers.remove(header::HOST);
         if let (false, Ok(host)) = (is_http2, authority.parse()) {
             head.headers.insert(header::HOST, host);
@@ -109,8 +126,14 @@ impl OriginRewriter {
         // Otherwise `X-Forwarded-Host` would contradict the rewritten `Host`, which confuses some
         // applications.
         if self.preserves_host {
-            set(HeaderName::from_static("x-forwarded-proto"), self.public.scheme());
-            set(HeaderName::from_static("x-forwarded-host"), self.public.authority());
+            set(
+                HeaderName::from_static("x-forwarded-proto"),
+                self.public.scheme(),
+            );
+            set(
+                HeaderName::from_static("x-forwarded-host"),
+                self.public.authority(),
+            );
         }
     }
 }
@@ -138,7 +161,13 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (mut head, ()) = request.body(()).unwrap().into_parts();
-        rewriter.rewrite_request(&mut head, ForwardedCaller { address: [10, 0, 0, 1].into(), name: "etl" });
+        rewriter.rewrite_request(
+            &mut head,
+            ForwardedCaller {
+                address: [10, 0, 0, 1].into(),
+                name: "etl",
+            },
+        );
         head
     }
 
@@ -161,8 +190,17 @@ mod tests {
         assert_eq!(header_value("host"), Some("erp.corp:8080"));
         assert_eq!(header_value("origin"), Some("http://erp.corp:8080"));
         assert_eq!(header_value("referer"), Some("http://erp.corp:8080/form?x"));
-        assert_eq!(header_value("destination"), Some("http://erp.corp:8080/new"));
-        assert_eq!((header_value("x-forwarded-host"), header_value("warren-caller")), (None, Some("etl")));
+        assert_eq!(
+            header_value("destination"),
+            Some("http://erp.corp:8080/new")
+        );
+        assert_eq!(
+            (
+                header_value("x-forwarded-host"),
+                header_value("warren-caller")
+            ),
+            (None, Some("etl"))
+        );
         assert_eq!(header_value("warren_caller"), None);
         assert_eq!(header_value("x-forwarded-for"), Some("10.0.0.1"));
     }
@@ -170,14 +208,26 @@ mod tests {
     #[test]
     fn only_the_origin_of_a_url_is_replaced() {
         for (name, sent, expected) in [
-            ("referer", "https://GW.example.com:18080/K\u{f6}ln", "http://erp.corp:8080/K\u{f6}ln"),
+            (
+                "referer",
+                "https://GW.example.com:18080/K\u{f6}ln",
+                "http://erp.corp:8080/K\u{f6}ln",
+            ),
             (
                 "referer",
                 "https://a/?b=https://gw.example.com:18080",
                 "https://a/?b=https://gw.example.com:18080",
             ),
-            ("origin", "https://gw.example.com:180801", "https://gw.example.com:180801"),
-            ("if", "<https://gw.example.com:18080/a> (<urn:b>)", "<http://erp.corp:8080/a> (<urn:b>)"),
+            (
+                "origin",
+                "https://gw.example.com:180801",
+                "https://gw.example.com:180801",
+            ),
+            (
+                "if",
+                "<https://gw.example.com:18080/a> (<urn:b>)",
+                "<http://erp.corp:8080/a> (<urn:b>)",
+            ),
         ] {
             let head = rewrite_request(&rewriter("on"), &[(name, sent)]);
             assert_eq!(head.headers[name].as_bytes(), expected.as_bytes(), "{sent}");
@@ -218,9 +268,15 @@ mod tests {
         let head = rewrite_request(&rewriter("on"), &sent);
         let mut names: Vec<_> = head.headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
-        assert_eq!(names, ["cookie", "host", "warren-caller", "x-forwarded-for"]);
+        assert_eq!(
+            names,
+            ["cookie", "host", "warren-caller", "x-forwarded-for"]
+        );
         assert_eq!(head.headers["cookie"], "a=1; b=2");
-        let head = rewrite_request(&rewriter("on"), &[("connection", "Upgrade"), ("upgrade", "websocket")]);
+        let head = rewrite_request(
+            &rewriter("on"),
+            &[("connection", "Upgrade"), ("upgrade", "websocket")],
+        );
         assert_eq!(
             (&head.headers["connection"], &head.headers["upgrade"]),
             (&"upgrade".parse().unwrap(), &"websocket".parse().unwrap())
@@ -230,18 +286,24 @@ mod tests {
     #[test]
     fn cross_origin_requests_are_detected() {
         let is_cross_origin = |rewriter: &OriginRewriter, origin: &'static str| {
-            rewriter
-                .is_cross_origin(&HeaderMap::from_iter([(header::ORIGIN, HeaderValue::from_static(origin))]))
+            rewriter.is_cross_origin(&HeaderMap::from_iter([(
+                header::ORIGIN,
+                HeaderValue::from_static(origin),
+            )]))
         };
         let own = rewriter("on");
         assert!(
-            !is_cross_origin(&own, "https://gw.example.com:18080") && !own.is_cross_origin(&HeaderMap::new())
+            !is_cross_origin(&own, "https://gw.example.com:18080")
+                && !own.is_cross_origin(&HeaderMap::new())
         );
         assert!(
             ["https://gw.example.com", "null", "https://evil.example"]
                 .into_iter()
                 .all(|origin| is_cross_origin(&own, origin))
         );
-        assert!(is_cross_origin(&rewriter("preserve_host=on"), "https://evil.example"));
+        assert!(is_cross_origin(
+            &rewriter("preserve_host=on"),
+            "https://evil.example"
+        ));
     }
 }

@@ -29,7 +29,8 @@ impl OriginRewriter {
         if let (StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED, Some(upgrade)) =
             (head.status, upgrade)
         {
-            head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            head.headers
+                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);
         }
         for name in &HOST_WIDE_HEADERS {
@@ -39,7 +40,8 @@ impl OriginRewriter {
         if self.cookies != CookieScope::OwnHost {
             head.headers.remove("service-worker-allowed");
         }
-        self.cookies.rewrite_response(&mut head.headers, self.public.is_tls());
+        self.cookies
+            .rewrite_response(&mut head.headers, self.public.is_tls());
     }
 
     /// Returns the origin that a response redirects to, if it differs from the request only in scheme or port.
@@ -58,7 +60,9 @@ impl OriginRewriter {
         };
         // With a new cookie, the next request differs. With `Retry-After`, the client is meant to poll.
         if !keeps_method
-            || [header::SET_COOKIE, header::RETRY_AFTER].iter().any(|name| headers.contains_key(name))
+            || [header::SET_COOKIE, header::RETRY_AFTER]
+                .iter()
+                .any(|name| headers.contains_key(name))
         {
             return None;
         }
@@ -84,7 +88,11 @@ mod tests {
 
     fn rewrite_response(is_tls: bool, status: u16, headers: &[(&str, &str)]) -> HeaderMap {
         let public = Origin::new(is_tls, "gw.example.com:18080");
-        let rewriter = OriginRewriter::new(&"erp.corp:80".parse().unwrap(), &HttpConfig::default(), public);
+        let rewriter = OriginRewriter::new(
+            &"erp.corp:80".parse().unwrap(),
+            &HttpConfig::default(),
+            public,
+        );
         let mut response = Response::builder().status(status);
         for (name, value) in headers {
             response = response.header(*name, *value);
@@ -96,8 +104,14 @@ mod tests {
 
     #[test]
     fn redirects_to_the_application_become_relative() {
-        let headers =
-            rewrite_response(true, 302, &[("location", "http://erp.corp/login?a"), ("connection", "close")]);
+        let headers = rewrite_response(
+            true,
+            302,
+            &[
+                ("location", "http://erp.corp/login?a"),
+                ("connection", "close"),
+            ],
+        );
         assert_eq!(headers["location"], "/login?a");
         assert!(!headers.contains_key("connection"));
         let headers = rewrite_response(true, 302, &[("location", "http://erp.corp:80/K\u{f6}ln")]);
@@ -109,10 +123,26 @@ mod tests {
     #[test]
     fn only_a_repeated_request_at_another_scheme_or_port_is_a_redirect_loop() {
         let public = Origin::new(true, "gw.example.com");
-        let rewriter = OriginRewriter::new(&"erp.corp:8080".parse().unwrap(), &HttpConfig::default(), public);
+        let rewriter = OriginRewriter::new(
+            &"erp.corp:8080".parse().unwrap(),
+            &HttpConfig::default(),
+            public,
+        );
         for (method, status, location, sets_cookie, expected) in [
-            (Method::GET, 301, "https://erp.corp/a?b", false, Some("https://erp.corp")),
-            (Method::POST, 308, "http://erp.corp/a?b", false, Some("http://erp.corp")),
+            (
+                Method::GET,
+                301,
+                "https://erp.corp/a?b",
+                false,
+                Some("https://erp.corp"),
+            ),
+            (
+                Method::POST,
+                308,
+                "http://erp.corp/a?b",
+                false,
+                Some("http://erp.corp"),
+            ),
             (Method::POST, 302, "https://erp.corp/a?b", false, None),
             (Method::GET, 302, "https://erp.corp/a?b", true, None),
             (Method::GET, 201, "https://erp.corp/a?b", false, None),
@@ -121,14 +151,24 @@ mod tests {
             (Method::GET, 302, "https://gw.example.com/a?b", false, None),
             (Method::GET, 302, "https://other.corp/a?b", false, None),
         ] {
-            let mut headers = HeaderMap::from_iter([(header::LOCATION, HeaderValue::from_static(location))]);
-            headers.extend(sets_cookie.then_some((header::SET_COOKIE, HeaderValue::from_static("a=1"))));
+            let mut headers =
+                HeaderMap::from_iter([(header::LOCATION, HeaderValue::from_static(location))]);
+            headers.extend(
+                sets_cookie.then_some((header::SET_COOKIE, HeaderValue::from_static("a=1"))),
+            );
             let status = StatusCode::from_u16(status).unwrap();
-            let found = rewriter.find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers);
-            assert_eq!(found.map(|origin| origin.url()).as_deref(), expected, "{method} {status} {location}");
+            let found =
+                rewriter.find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers);
+            assert_eq!(
+                found.map(|origin| origin.url()).as_deref(),
+                expected,
+                "{method} {status} {location}"
+            );
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
             assert!(
-                rewriter.find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers).is_none()
+                rewriter
+                    .find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers)
+                    .is_none()
             );
         }
     }
@@ -146,19 +186,32 @@ mod tests {
             "domain=1; Path=/; HttpOnly; Secure"
         );
         assert_eq!(set(true, "a=1; secure"), "a=1; secure");
-        assert_eq!(set(false, "a=1; Secure; SameSite=None; Path=/"), "a=1; Path=/");
+        assert_eq!(
+            set(false, "a=1; Secure; SameSite=None; Path=/"),
+            "a=1; Path=/"
+        );
         let two = rewrite_response(true, 200, &[("set-cookie", "a=1"), ("set-cookie", "b=2")]);
         assert_eq!(two.get_all("set-cookie").iter().count(), 2);
     }
 
     #[test]
     fn host_wide_headers_are_removed() {
-        let sent =
-            [("strict-transport-security", "max-age=1"), ("alt-svc", "h3=\":443\""), ("upgrade", "h2c")];
+        let sent = [
+            ("strict-transport-security", "max-age=1"),
+            ("alt-svc", "h3=\":443\""),
+            ("upgrade", "h2c"),
+        ];
         assert!(rewrite_response(true, 200, &sent).is_empty());
-        let headers = rewrite_response(true, 101, &[("upgrade", "websocket"), ("connection", "Upgrade")]);
+        let headers = rewrite_response(
+            true,
+            101,
+            &[("upgrade", "websocket"), ("connection", "Upgrade")],
+        );
         assert_eq!(
-            (headers["upgrade"].as_bytes(), headers["connection"].as_bytes()),
+            (
+                headers["upgrade"].as_bytes(),
+                headers["connection"].as_bytes()
+            ),
             (&b"websocket"[..], &b"upgrade"[..])
         );
     }

@@ -35,7 +35,11 @@ const PROXY_HEADERS: [&str; 24] = [
     "x-url-scheme",
 ];
 /// Headers whose value many frameworks use in place of the request's method.
-const METHOD_OVERRIDE_HEADERS: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
+const METHOD_OVERRIDE_HEADERS: [&str; 3] = [
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
+];
 /// The methods that a `POST` may name in such a header. None of them bypasses a check that the `POST` passes.
 const TUNNELED_METHODS: [&str; 5] = ["DELETE", "GET", "MERGE", "PATCH", "PUT"];
 /// Name prefixes of further headers that applications expect only their own proxy to set.
@@ -69,7 +73,9 @@ const INTERPRETED_HEADERS: [&str; 12] = [
 /// Returns whether a method opens a tunnel, or echoes the request together with the site's credentials (RFC
 /// 9110, sections 9.3.6 and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
 pub fn is_refused_method(method: &Method) -> bool {
-    ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
+    ["connect", "trace", "track"]
+        .into_iter()
+        .any(|refused| eq_normalized(method.as_str(), refused))
 }
 
 /// Returns the name of a header that overrides `method` and cannot be forwarded. A `POST` may name one of
@@ -77,7 +83,10 @@ pub fn is_refused_method(method: &Method) -> bool {
 /// application would perform a different operation than the client intended.
 pub fn find_method_override<'a>(method: &Method, headers: &'a HeaderMap) -> Option<&'a HeaderName> {
     let (name, _) = headers.iter().find(|(name, value)| {
-        let is_same = value.is_empty() || value.as_bytes().eq_ignore_ascii_case(method.as_str().as_bytes());
+        let is_same = value.is_empty()
+            || value
+                .as_bytes()
+                .eq_ignore_ascii_case(method.as_str().as_bytes());
         let is_accepted = is_same || (method == Method::POST && is_tunneled_method(value));
         is_method_override(name.as_str()) && !is_accepted
     })?;
@@ -85,11 +94,15 @@ pub fn find_method_override<'a>(method: &Method, headers: &'a HeaderMap) -> Opti
 }
 
 fn is_method_override(name: &str) -> bool {
-    METHOD_OVERRIDE_HEADERS.iter().any(|known| eq_normalized(name, known))
+    METHOD_OVERRIDE_HEADERS
+        .iter()
+        .any(|known| eq_normalized(name, known))
 }
 
 fn is_tunneled_method(value: &HeaderValue) -> bool {
-    TUNNELED_METHODS.iter().any(|method| value.as_bytes().eq_ignore_ascii_case(method.as_bytes()))
+    TUNNELED_METHODS
+        .iter()
+        .any(|method| value.as_bytes().eq_ignore_ascii_case(method.as_bytes()))
 }
 
 /// Removes a header, including variant spellings of its name such as `_` for `-`.
@@ -104,17 +117,30 @@ pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
         is_method_override(name.as_str()) && headers.get_all(*name).iter().all(is_tunneled_method)
     };
     let kept: Vec<HeaderName> = headers.keys().filter(is_harmless).cloned().collect();
-    remove_where(headers, |name| is_untrusted_header(name) && !kept.iter().any(|kept| kept == name));
+    remove_where(headers, |name| {
+        is_untrusted_header(name) && !kept.iter().any(|kept| kept == name)
+    });
 }
 
 pub(super) fn is_untrusted_header(name: &str) -> bool {
-    PROXY_HEADERS.iter().chain(&METHOD_OVERRIDE_HEADERS).any(|known| eq_normalized(name, known))
-        || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_with_normalized(name, prefix))
-        || INTERPRETED_HEADERS.iter().any(|known| name != *known && eq_normalized(name, known))
+    PROXY_HEADERS
+        .iter()
+        .chain(&METHOD_OVERRIDE_HEADERS)
+        .any(|known| eq_normalized(name, known))
+        || PROXY_HEADER_PREFIXES
+            .iter()
+            .any(|prefix| starts_with_normalized(name, prefix))
+        || INTERPRETED_HEADERS
+            .iter()
+            .any(|known| name != *known && eq_normalized(name, known))
 }
 
 fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(|name| is_removed(name.as_str())).cloned().collect();
+    let names: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| is_removed(name.as_str()))
+        .cloned()
+        .collect();
     for name in &names {
         headers.remove(name);
     }
@@ -130,7 +156,9 @@ fn starts_with_normalized(name: &str, prefix: &str) -> bool {
 }
 
 fn normalize(name: &str) -> impl Iterator<Item = u8> {
-    name.bytes().filter(u8::is_ascii_alphanumeric).map(|byte| byte.to_ascii_lowercase())
+    name.bytes()
+        .filter(u8::is_ascii_alphanumeric)
+        .map(|byte| byte.to_ascii_lowercase())
 }
 
 #[cfg(test)]
@@ -141,7 +169,10 @@ mod tests {
     fn untrusted_headers_are_removed_in_every_spelling() {
         let survives = |name: &str| {
             let mut headers = HeaderMap::new();
-            headers.insert(name.parse::<HeaderName>().unwrap(), HeaderValue::from_static("1"));
+            headers.insert(
+                name.parse::<HeaderName>().unwrap(),
+                HeaderValue::from_static("1"),
+            );
             remove_untrusted_headers(&mut headers);
             !headers.is_empty()
         };
@@ -160,7 +191,13 @@ mod tests {
         ] {
             assert!(!survives(name), "{name}");
         }
-        for name in ["Content-Length", "Host", "X-Request-Id", "X-Original-Filename", "X-Hostname"] {
+        for name in [
+            "Content-Length",
+            "Host",
+            "X-Request-Id",
+            "X-Original-Filename",
+            "X-Hostname",
+        ] {
             assert!(survives(name), "{name}");
         }
     }
@@ -174,9 +211,15 @@ mod tests {
             (Method::GET, &["DELETE"], false),
         ] {
             let name = HeaderName::from_static("x-http-method");
-            let mut headers: HeaderMap =
-                values.iter().map(|value| (name.clone(), value.parse().unwrap())).collect();
-            assert_eq!(find_method_override(&method, &headers).is_none(), is_accepted, "{method} {values:?}");
+            let mut headers: HeaderMap = values
+                .iter()
+                .map(|value| (name.clone(), value.parse().unwrap()))
+                .collect();
+            assert_eq!(
+                find_method_override(&method, &headers).is_none(),
+                is_accepted,
+                "{method} {values:?}"
+            );
             remove_untrusted_headers(&mut headers);
             assert_eq!(headers.is_empty(), values.contains(&"TRACE"), "{values:?}");
         }
@@ -185,7 +228,11 @@ mod tests {
     #[test]
     fn echo_and_tunnel_methods_are_refused_in_every_spelling() {
         let is_refused = |method: &str| is_refused_method(&method.parse().unwrap());
-        assert!(["TRACE", "trace", "TRACK", "Tr_ack", "connect"].into_iter().all(is_refused));
+        assert!(
+            ["TRACE", "trace", "TRACK", "Tr_ack", "connect"]
+                .into_iter()
+                .all(is_refused)
+        );
         assert!(!["GET", "PROPFIND", "TRACES"].into_iter().any(is_refused));
     }
 }

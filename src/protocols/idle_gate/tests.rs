@@ -28,8 +28,14 @@ impl GatedPipe {
         let (client, from_client) = duplex(64);
         let (server, mut to_server) = duplex(64);
         let mut gated = GatedStream::new(from_client, Some(gate.clone()));
-        let copying = tokio::spawn(async move { copy_bidirectional(&mut gated, &mut to_server).await });
-        Self { client, server, gate, copying }
+        let copying =
+            tokio::spawn(async move { copy_bidirectional(&mut gated, &mut to_server).await });
+        Self {
+            client,
+            server,
+            gate,
+            copying,
+        }
     }
 
     async fn start_retiring(&self) {
@@ -51,7 +57,10 @@ impl GatedPipe {
         drop(self.server);
         let mut error = String::new();
         self.client.read_to_string(&mut error).await.unwrap();
-        assert!(error.starts_with('E') && error.contains("C57P01") && error.contains("a test"), "{error}");
+        assert!(
+            error.starts_with('E') && error.contains("C57P01") && error.contains("a test"),
+            "{error}"
+        );
         self.copying.await.unwrap().unwrap();
         assert_eq!(self.gate.retirement_reason().unwrap(), "a test");
     }

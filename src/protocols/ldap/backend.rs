@@ -28,10 +28,22 @@ const UNBIND_ID: u32 = 3;
 /// Only wrong passwords count toward a lockout, so the other failures can be retried.
 const ACTIVE_DIRECTORY_REASONS: [(&str, &str, ErrorCause); 11] = [
     ("data 525", "user not found", ErrorCause::Password),
-    ("data 52e", "wrong user name or password", ErrorCause::Password),
+    (
+        "data 52e",
+        "wrong user name or password",
+        ErrorCause::Password,
+    ),
     ("data 52f", "account restricted", ErrorCause::Account),
-    ("data 530", "login not permitted at this time", ErrorCause::Account),
-    ("data 531", "login not permitted from this host", ErrorCause::Account),
+    (
+        "data 530",
+        "login not permitted at this time",
+        ErrorCause::Account,
+    ),
+    (
+        "data 531",
+        "login not permitted from this host",
+        ErrorCause::Account,
+    ),
     ("data 532", "password expired", ErrorCause::Account),
     ("data 533", "account disabled", ErrorCause::Account),
     ("data 701", "account expired", ErrorCause::Account),
@@ -68,7 +80,9 @@ impl Backend for LdapBackend {
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
         let Some(client_id) = client_bind_id(preface) else {
-            return Err(LoginError::InvalidPreface("malformed bind request".to_owned()));
+            return Err(LoginError::InvalidPreface(
+                "malformed bind request".to_owned(),
+            ));
         };
         let stream = connect_and_bind(socket, client_id, agent).await?;
         let response = codec::encode_bind_result(client_id, result_code::SUCCESS, "").into();
@@ -77,10 +91,17 @@ impl Backend for LdapBackend {
         } else {
             DirectoryFilter::new(stream)
         };
-        Ok(LoginOutcome::LoggedIn { stream: ProxyStream::new(filter), response })
+        Ok(LoginOutcome::LoggedIn {
+            stream: ProxyStream::new(filter),
+            response,
+        })
     }
 
-    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+    async fn probe(
+        &self,
+        socket: TcpStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<(), LoginError> {
         let mut stream = connect_and_bind(socket, BIND_ID, agent).await?;
         // Directories log a connection that ends without an unbind.
         let _ = stream.write_all(&codec::encode_unbind(UNBIND_ID)).await;
@@ -117,7 +138,9 @@ async fn negotiate_tls(
 ) -> Result<TargetStream, LoginError> {
     let settings = agent.tls().await?;
     let resource = agent.resource();
-    let Some(verification) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
+    let Some(verification) = &settings.verification else {
+        return Ok(TargetStream::Plain(socket));
+    };
     if !resource.uses_implicit_tls() {
         let response = exchange(&mut socket, &codec::encode_start_tls(START_TLS_ID)).await?;
         let result = codec::decode_result(&response, START_TLS_ID, operation::EXTENDED_RESPONSE)?;
@@ -129,7 +152,9 @@ async fn negotiate_tls(
             };
         }
     }
-    Ok(TargetStream::Tls(Box::new(tls::connect(socket, resource.target.host(), verification, None).await?)))
+    Ok(TargetStream::Tls(Box::new(
+        tls::connect(socket, resource.target.host(), verification, None).await?,
+    )))
 }
 
 /// Binds as `account` on a connection to `peer`, which is `None` without TLS.
@@ -149,7 +174,11 @@ pub async fn simple_bind(
         // Many directories would report success and treat the session as anonymous (RFC 4513, section 5.1.2).
         return Err(LoginError::Other("the password is empty".to_owned()));
     }
-    let response = exchange(stream, &codec::encode_bind(BIND_ID, account.user.as_bytes(), password)).await?;
+    let response = exchange(
+        stream,
+        &codec::encode_bind(BIND_ID, account.user.as_bytes(), password),
+    )
+    .await?;
     let result = codec::decode_result(&response, BIND_ID, operation::BIND_RESPONSE)?;
     if result.code == result_code::SUCCESS {
         Ok(())
@@ -165,14 +194,17 @@ async fn exchange(
 ) -> Result<Zeroizing<Vec<u8>>, LoginError> {
     stream.write_all(request).await?;
     stream.flush().await?;
-    codec::read_message(stream).await?.ok_or(LoginError::Protocol)
+    codec::read_message(stream)
+        .await?
+        .ok_or(LoginError::Protocol)
 }
 
 /// Describes a failed bind by its codes alone. The directory's own text may quote the password.
 fn bind_error(result: &LdapResult<'_>, client_id: u32) -> ServerError {
     let diagnostic = String::from_utf8_lossy(result.diagnostic);
-    let reason =
-        ACTIVE_DIRECTORY_REASONS.iter().find(|(data, ..)| diagnostic.contains(&format!(", {data},")));
+    let reason = ACTIVE_DIRECTORY_REASONS
+        .iter()
+        .find(|(data, ..)| diagnostic.contains(&format!(", {data},")));
     let mut code = format!("LDAP result {}", result.code);
     let (message, cause) = match (result.code, reason) {
         (result_code::INVALID_CREDENTIALS, Some((data, message, fault))) => {
@@ -183,20 +215,29 @@ fn bind_error(result: &LdapResult<'_>, client_id: u32) -> ServerError {
         (result_code::STRONGER_AUTH_REQUIRED | result_code::CONFIDENTIALITY_REQUIRED, _) => {
             ("the directory requires TLS", ErrorCause::Account)
         }
-        (result_code::INVALID_DN_SYNTAX, _) => ("the user name is not a valid DN", ErrorCause::Account),
+        (result_code::INVALID_DN_SYNTAX, _) => {
+            ("the user name is not a valid DN", ErrorCause::Account)
+        }
         (result_code::BUSY, _) => ("the directory is busy", ErrorCause::Other),
         _ => ("bind failed; see the directory's log", ErrorCause::Account),
     };
     let diagnostic = format!("the directory rejected the site's account: {message} ({code})");
     let encoded = codec::encode_bind_result(client_id, result.code, &diagnostic).into();
-    ServerError { cause, code, message: message.to_owned(), encoded }
+    ServerError {
+        cause,
+        code,
+        message: message.to_owned(),
+        encoded,
+    }
 }
 
 impl From<CodecError> for LoginError {
     fn from(error: CodecError) -> Self {
         match error {
             CodecError::Io(error) => Self::Io(error),
-            CodecError::Malformed | CodecError::TooLong | CodecError::TooManyRequests => Self::Protocol,
+            CodecError::Malformed | CodecError::TooLong | CodecError::TooManyRequests => {
+                Self::Protocol
+            }
         }
     }
 }

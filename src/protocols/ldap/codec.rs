@@ -140,14 +140,23 @@ impl ElementHeader {
     /// Parses a BER element's header. Returns `None` if more bytes are needed, and fails on an indefinite
     /// length, which LDAP forbids.
     fn parse(bytes: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some(&identifier) = bytes.first() else { return Ok(None) };
+        let Some(&identifier) = bytes.first() else {
+            return Ok(None);
+        };
         if identifier & NUMBER_MASK == NUMBER_MASK {
             return Err(CodecError::Malformed);
         }
         match Header::from_ber(bytes) {
             Ok((rest, header)) => {
-                let contents_len = header.length().definite().map_err(|_| CodecError::Malformed)?;
-                Ok(Some(Self { identifier, header_len: bytes.len() - rest.len(), contents_len }))
+                let contents_len = header
+                    .length()
+                    .definite()
+                    .map_err(|_| CodecError::Malformed)?;
+                Ok(Some(Self {
+                    identifier,
+                    header_len: bytes.len() - rest.len(),
+                    contents_len,
+                }))
             }
             Err(error) if error.is_incomplete() => Ok(None),
             Err(_) => Err(CodecError::Malformed),
@@ -170,7 +179,11 @@ impl<'a> ElementReader<'a> {
 
     fn read(&mut self, expected: u8) -> Result<&'a [u8], CodecError> {
         let (identifier, contents) = self.read_any()?;
-        if identifier == expected { Ok(contents) } else { Err(CodecError::Malformed) }
+        if identifier == expected {
+            Ok(contents)
+        } else {
+            Err(CodecError::Malformed)
+        }
     }
 
     /// Reads a non-negative `INTEGER` or `ENUMERATED`.
@@ -186,26 +199,40 @@ impl MessagePrefix {
     pub(super) fn parse(bytes: &[u8]) -> Result<Option<Self>, CodecError> {
         let bytes = &bytes[..bytes.len().min(MAX_PREFIX_LEN)];
         let incomplete = |len: usize| {
-            if bytes.len() < len.min(MAX_PREFIX_LEN) { Ok(None) } else { Err(CodecError::Malformed) }
+            if bytes.len() < len.min(MAX_PREFIX_LEN) {
+                Ok(None)
+            } else {
+                Err(CodecError::Malformed)
+            }
         };
-        if bytes.first().is_some_and(|identifier| *identifier != SEQUENCE) {
+        if bytes
+            .first()
+            .is_some_and(|identifier| *identifier != SEQUENCE)
+        {
             return Err(CodecError::Malformed);
         }
-        let Some(message) = ElementHeader::parse(bytes)? else { return incomplete(usize::MAX) };
+        let Some(message) = ElementHeader::parse(bytes)? else {
+            return incomplete(usize::MAX);
+        };
         // A directory that truncates the length to 32 bits would see further messages inside this one.
         if i32::try_from(message.contents_len).is_err() {
             return Err(CodecError::Malformed);
         }
         let len = message.header_len + message.contents_len;
         let fields = &bytes[message.header_len..bytes.len().min(len)];
-        let Some(id) = ElementHeader::parse(fields)? else { return incomplete(len) };
+        let Some(id) = ElementHeader::parse(fields)? else {
+            return incomplete(len);
+        };
         if id.identifier != INTEGER {
             return Err(CodecError::Malformed);
         }
         let Some(&identifier) = fields.get(id.header_len.saturating_add(id.contents_len)) else {
             return incomplete(len);
         };
-        Ok(Some(Self { len, operation: operation_number(identifier)? }))
+        Ok(Some(Self {
+            len,
+            operation: operation_number(identifier)?,
+        }))
     }
 }
 
@@ -269,7 +296,12 @@ impl<'a> Envelope<'a> {
 
 /// Decodes a request and its message ID.
 pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), CodecError> {
-    let Envelope { id, operation: number, mut fields, trailer } = Envelope::decode(message)?;
+    let Envelope {
+        id,
+        operation: number,
+        mut fields,
+        trailer,
+    } = Envelope::decode(message)?;
     // ID 0 is reserved for unsolicited notifications.
     if id == 0 || i32::try_from(id).is_err() {
         return Err(CodecError::Malformed);
@@ -281,20 +313,33 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
             let (method, credentials) = fields.read_any()?;
             let password = (method == SIMPLE_AUTHENTICATION).then_some(credentials);
             let has_critical_control = has_critical_control(trailer)?;
-            LdapRequest::Bind(BindRequest { version, name, password, has_critical_control })
+            LdapRequest::Bind(BindRequest {
+                version,
+                name,
+                password,
+                has_critical_control,
+            })
         }
         operation::UNBIND_REQUEST => LdapRequest::Unbind,
         operation::ABANDON_REQUEST => LdapRequest::Abandon,
-        operation::SEARCH_REQUEST => match (fields.read(OCTET_STRING)?, fields.read_number(ENUMERATED)?) {
-            ([], 0) => LdapRequest::ReadRootDse,
-            _ => LdapRequest::Other { response: operation::SEARCH_RESULT_DONE },
-        },
+        operation::SEARCH_REQUEST => {
+            match (fields.read(OCTET_STRING)?, fields.read_number(ENUMERATED)?) {
+                ([], 0) => LdapRequest::ReadRootDse,
+                _ => LdapRequest::Other {
+                    response: operation::SEARCH_RESULT_DONE,
+                },
+            }
+        }
         operation::EXTENDED_REQUEST => match fields.read(REQUEST_NAME)? {
             START_TLS_OID => LdapRequest::StartTls,
             WHO_AM_I_OID => LdapRequest::WhoAmI,
-            _ => LdapRequest::Other { response: operation::EXTENDED_RESPONSE },
+            _ => LdapRequest::Other {
+                response: operation::EXTENDED_RESPONSE,
+            },
         },
-        _ if operation::ENTRY_REQUESTS.contains(&number) => LdapRequest::Other { response: number + 1 },
+        _ if operation::ENTRY_REQUESTS.contains(&number) => LdapRequest::Other {
+            response: number + 1,
+        },
         _ => return Err(CodecError::Malformed),
     };
     Ok((id, request))
@@ -302,7 +347,11 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
 
 /// Returns whether the server must fail the operation unless it supports a control (RFC 4511, section 4.1.11).
 fn has_critical_control(mut trailer: ElementReader<'_>) -> Result<bool, CodecError> {
-    let mut controls = ElementReader(if trailer.0.is_empty() { &[] } else { trailer.read(CONTROLS)? });
+    let mut controls = ElementReader(if trailer.0.is_empty() {
+        &[]
+    } else {
+        trailer.read(CONTROLS)?
+    });
     while !controls.0.is_empty() {
         let mut control = ElementReader(controls.read(SEQUENCE)?);
         control.read(OCTET_STRING)?;
@@ -314,14 +363,21 @@ fn has_critical_control(mut trailer: ElementReader<'_>) -> Result<bool, CodecErr
 }
 
 /// Decodes the response of type `expected` to the request `id`.
-pub(super) fn decode_result(message: &[u8], id: u32, expected: u8) -> Result<LdapResult<'_>, CodecError> {
+pub(super) fn decode_result(
+    message: &[u8],
+    id: u32,
+    expected: u8,
+) -> Result<LdapResult<'_>, CodecError> {
     let mut envelope = Envelope::decode(message)?;
     if (envelope.id, envelope.operation) != (id, expected) {
         return Err(CodecError::Malformed);
     }
     let code = envelope.fields.read_number(ENUMERATED)?;
     let _matched_dn = envelope.fields.read(OCTET_STRING)?;
-    Ok(LdapResult { code, diagnostic: envelope.fields.read(OCTET_STRING)? })
+    Ok(LdapResult {
+        code,
+        diagnostic: envelope.fields.read(OCTET_STRING)?,
+    })
 }
 
 /// Encodes a BER element whose contents are the concatenation of `parts`. It is erased when dropped, because it
@@ -329,11 +385,17 @@ pub(super) fn decode_result(message: &[u8], id: u32, expected: u8) -> Result<Lda
 fn element(identifier: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     let len = Length::Definite(parts.iter().map(|part| part.len()).sum());
     let len = len.to_der_vec().expect("writing to a vector cannot fail");
-    Zeroizing::new([&[&[identifier][..], &len[..]][..], parts].concat().concat())
+    Zeroizing::new(
+        [&[&[identifier][..], &len[..]][..], parts]
+            .concat()
+            .concat(),
+    )
 }
 
 fn number_element(identifier: u8, number: u32) -> Vec<u8> {
-    let mut encoded = number.to_der_vec().expect("writing to a vector cannot fail");
+    let mut encoded = number
+        .to_der_vec()
+        .expect("writing to a vector cannot fail");
     encoded[0] = identifier;
     encoded
 }
@@ -347,7 +409,11 @@ fn encode_message(id: u32, operation: u8, fields: &[&[u8]]) -> Zeroizing<Vec<u8>
 pub(super) fn encode_bind(id: u32, name: &[u8], password: &[u8]) -> Zeroizing<Vec<u8>> {
     let name = element(OCTET_STRING, &[name]);
     let password = element(SIMPLE_AUTHENTICATION, &[password]);
-    encode_message(id, operation::BIND_REQUEST, &[&number_element(INTEGER, 3), &name, &password])
+    encode_message(
+        id,
+        operation::BIND_REQUEST,
+        &[&number_element(INTEGER, 3), &name, &password],
+    )
 }
 
 /// Encodes an unbind request (RFC 4511, section 4.3).
@@ -363,13 +429,23 @@ pub(super) fn encode_start_tls(id: u32) -> Vec<u8> {
 
 /// Encodes an extended request that has no value.
 pub(super) fn encode_extended_request(id: u32, oid: &[u8]) -> Vec<u8> {
-    encode_message(id, operation::EXTENDED_REQUEST, &[&element(REQUEST_NAME, &[oid])]).to_vec()
+    encode_message(
+        id,
+        operation::EXTENDED_REQUEST,
+        &[&element(REQUEST_NAME, &[oid])],
+    )
+    .to_vec()
 }
 
 fn result_fields(code: u32, diagnostic: &str) -> Vec<u8> {
     let matched_dn = element(OCTET_STRING, &[]);
     let diagnostic = element(OCTET_STRING, &[diagnostic.as_bytes()]);
-    [&number_element(ENUMERATED, code)[..], &matched_dn[..], &diagnostic[..]].concat()
+    [
+        &number_element(ENUMERATED, code)[..],
+        &matched_dn[..],
+        &diagnostic[..],
+    ]
+    .concat()
 }
 
 /// Encodes a response that consists of an `LDAPResult`.
@@ -394,7 +470,12 @@ pub(super) fn encode_start_tls_result(id: u32, code: u32, diagnostic: &str) -> V
 
 /// Encodes the Notice of Disconnection for a protocol violation (RFC 4511, section 4.4.1).
 pub(super) fn encode_disconnection_notice(error: &CodecError) -> Vec<u8> {
-    encode_extended_result(0, NOTICE_OF_DISCONNECTION_OID, result_code::PROTOCOL_ERROR, &error.to_string())
+    encode_extended_result(
+        0,
+        NOTICE_OF_DISCONNECTION_OID,
+        result_code::PROTOCOL_ERROR,
+        &error.to_string(),
+    )
 }
 
 /// Encodes the gateway's own root DSE and the end of the search. It has no `supportedSASLMechanisms`, since
@@ -402,7 +483,10 @@ pub(super) fn encode_disconnection_notice(error: &CodecError) -> Vec<u8> {
 pub(super) fn encode_root_dse(id: u32) -> Vec<u8> {
     let attribute = |name: &str, value: &[u8]| {
         let values = element(SET, &[&element(OCTET_STRING, &[value])]);
-        element(SEQUENCE, &[&element(OCTET_STRING, &[name.as_bytes()]), &values])
+        element(
+            SEQUENCE,
+            &[&element(OCTET_STRING, &[name.as_bytes()]), &values],
+        )
     };
     let attributes = element(
         SEQUENCE,
@@ -412,7 +496,14 @@ pub(super) fn encode_root_dse(id: u32) -> Vec<u8> {
             &attribute("supportedExtension", START_TLS_OID),
         ],
     );
-    let entry =
-        encode_message(id, operation::SEARCH_RESULT_ENTRY, &[&element(OCTET_STRING, &[]), &attributes]);
-    [entry.to_vec(), encode_result(id, operation::SEARCH_RESULT_DONE, result_code::SUCCESS, "")].concat()
+    let entry = encode_message(
+        id,
+        operation::SEARCH_RESULT_ENTRY,
+        &[&element(OCTET_STRING, &[]), &attributes],
+    );
+    [
+        entry.to_vec(),
+        encode_result(id, operation::SEARCH_RESULT_DONE, result_code::SUCCESS, ""),
+    ]
+    .concat()
 }

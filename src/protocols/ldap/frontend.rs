@@ -17,8 +17,8 @@ use super::{
 use crate::{
     frontend::{
         AgentSession, AuthorizedCaller, ClientConnection, ClientCredential, Established, Frontend,
-        FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint, TLS_HANDSHAKE,
-        send_rejection,
+        FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint,
+        TLS_HANDSHAKE, send_rejection,
     },
     rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind},
     stream::{DynStream, ProxyStream},
@@ -49,7 +49,11 @@ pub enum UnboundOutcome {
     /// The client's StartTLS request was accepted, and the TLS handshake follows.
     StartTls,
     /// A bind that has not been answered yet. The token is empty for an anonymous bind in a tunnel.
-    Bind { id: u32, name: String, token: Zeroizing<String> },
+    Bind {
+        id: u32,
+        name: String,
+        token: Zeroizing<String>,
+    },
     /// The client has disconnected or unbound.
     Closed,
 }
@@ -65,7 +69,9 @@ impl Frontend for LdapFrontend {
             ClientConnection::Tls(stream) => Some(*stream),
             ClientConnection::Tcp(socket) => negotiate_tls(socket, gateway).await?,
         };
-        let Some(mut stream) = stream else { return Ok(None) };
+        let Some(mut stream) = stream else {
+            return Ok(None);
+        };
         let outcome = serve_unbound(&mut stream, ClientTransport::Tls).await;
         let UnboundOutcome::Bind { id, name, token } = outcome.map_err(handshake_error)? else {
             return Ok(None);
@@ -74,8 +80,13 @@ impl Frontend for LdapFrontend {
             Ok(caller) => caller.open_session(preface(id)).await,
             Err(rejection) => Err(rejection),
         };
-        let Some(session) = session_or_reject(&mut stream, id, session).await else { return Ok(None) };
-        Ok(Some(Established { session, client: ProxyStream::new(RebindFilter::new(stream, &token)) }))
+        let Some(session) = session_or_reject(&mut stream, id, session).await else {
+            return Ok(None);
+        };
+        Ok(Some(Established {
+            session,
+            client: ProxyStream::new(RebindFilter::new(stream, &token)),
+        }))
     }
 
     /// Serves a client that a tunnel has already authenticated. The bind must be anonymous or carry a valid
@@ -87,7 +98,11 @@ impl Frontend for LdapFrontend {
         caller: &dyn AuthorizedCaller,
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
-        let Ok(outcome) = timeout(LOGIN_TIMEOUT, serve_unbound(&mut client, ClientTransport::Tunnel)).await
+        let Ok(outcome) = timeout(
+            LOGIN_TIMEOUT,
+            serve_unbound(&mut client, ClientTransport::Tunnel),
+        )
+        .await
         else {
             gateway.count_failure(HandshakeFailure::Timeout);
             return Ok(None);
@@ -95,8 +110,11 @@ impl Frontend for LdapFrontend {
         let UnboundOutcome::Bind { id, name, token } = outcome.map_err(handshake_error)? else {
             return Ok(None);
         };
-        let rejection =
-            if token.is_empty() { None } else { authenticate(&name, &token, gateway).await.err() };
+        let rejection = if token.is_empty() {
+            None
+        } else {
+            authenticate(&name, &token, gateway).await.err()
+        };
         let session = match rejection {
             None => caller.open_session(preface(id)).await,
             Some(rejection) => Err(rejection),
@@ -104,7 +122,11 @@ impl Frontend for LdapFrontend {
         Ok(session_or_reject(&mut client, id, session).await)
     }
 
-    async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+    async fn prepare_rejection(
+        &self,
+        mut client: &mut DynStream,
+        rejection: &Rejection,
+    ) -> Option<Bytes> {
         let message = codec::read_message(&mut client).await.ok()??;
         let (id, request) = codec::decode_request(&message).ok()?;
         let code = rejection_code(rejection);
@@ -115,7 +137,9 @@ impl Frontend for LdapFrontend {
             LdapRequest::ReadRootDse => {
                 codec::encode_result(id, codec::operation::SEARCH_RESULT_DONE, code, &text)
             }
-            LdapRequest::WhoAmI => codec::encode_result(id, codec::operation::EXTENDED_RESPONSE, code, &text),
+            LdapRequest::WhoAmI => {
+                codec::encode_result(id, codec::operation::EXTENDED_RESPONSE, code, &text)
+            }
             LdapRequest::Other { response } => codec::encode_result(id, response, code, &text),
             LdapRequest::Abandon | LdapRequest::Unbind => return None,
         }))
@@ -138,9 +162,15 @@ async fn negotiate_tls(
     let mut first_byte = [0];
     socket.peek(&mut first_byte).await?;
     let starts_tls = first_byte == [TLS_HANDSHAKE]
-        || serve_unbound(&mut socket, ClientTransport::Cleartext).await.map_err(handshake_error)?
+        || serve_unbound(&mut socket, ClientTransport::Cleartext)
+            .await
+            .map_err(handshake_error)?
             == UnboundOutcome::StartTls;
-    Ok(if starts_tls { Some(gateway.accept_tls(socket).await?) } else { None })
+    Ok(if starts_tls {
+        Some(gateway.accept_tls(socket).await?)
+    } else {
+        None
+    })
 }
 
 /// Answers a client's requests until it starts TLS or binds with a token. Nothing is sent to the site.
@@ -166,19 +196,32 @@ async fn answer_requests(
     transport: ClientTransport,
 ) -> Result<UnboundOutcome, CodecError> {
     for _ in 0..MAX_UNBOUND_REQUESTS {
-        let Some(message) = codec::read_message(client).await? else { return Ok(UnboundOutcome::Closed) };
+        let Some(message) = codec::read_message(client).await? else {
+            return Ok(UnboundOutcome::Closed);
+        };
         let (id, request) = codec::decode_request(&message)?;
         let response = match request {
             LdapRequest::Bind(bind) => match local_bind_result(&bind, transport) {
                 Some((code, diagnostic)) => codec::encode_bind_result(id, code, &diagnostic),
                 None => {
-                    let token = String::from_utf8_lossy(bind.password.unwrap_or_default()).into_owned();
+                    let token =
+                        String::from_utf8_lossy(bind.password.unwrap_or_default()).into_owned();
                     let name = String::from_utf8_lossy(bind.name).into_owned();
-                    return Ok(UnboundOutcome::Bind { id, name, token: token.into() });
+                    return Ok(UnboundOutcome::Bind {
+                        id,
+                        name,
+                        token: token.into(),
+                    });
                 }
             },
             LdapRequest::StartTls if transport == ClientTransport::Cleartext => {
-                client.write_all(&codec::encode_start_tls_result(id, result_code::SUCCESS, "")).await?;
+                client
+                    .write_all(&codec::encode_start_tls_result(
+                        id,
+                        result_code::SUCCESS,
+                        "",
+                    ))
+                    .await?;
                 client.flush().await?;
                 return Ok(UnboundOutcome::StartTls);
             }
@@ -202,27 +245,41 @@ async fn answer_requests(
 /// is a login attempt that must be processed. Any form of bind name is accepted.
 fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Option<(u32, String)> {
     Some(match bind.password {
-        _ if bind.version != 3 => {
-            (result_code::PROTOCOL_ERROR, "only LDAP version 3 is supported".to_owned())
-        }
-        _ if bind.has_critical_control => {
-            (result_code::UNAVAILABLE_CRITICAL_EXTENSION, "bind controls are not supported".to_owned())
-        }
-        None => (result_code::AUTH_METHOD_NOT_SUPPORTED, format!("SASL is not supported; {BIND_HINT}")),
+        _ if bind.version != 3 => (
+            result_code::PROTOCOL_ERROR,
+            "only LDAP version 3 is supported".to_owned(),
+        ),
+        _ if bind.has_critical_control => (
+            result_code::UNAVAILABLE_CRITICAL_EXTENSION,
+            "bind controls are not supported".to_owned(),
+        ),
+        None => (
+            result_code::AUTH_METHOD_NOT_SUPPORTED,
+            format!("SASL is not supported; {BIND_HINT}"),
+        ),
         _ if bind.is_anonymous() && transport == ClientTransport::Tunnel => return None,
         _ if bind.is_anonymous() => (result_code::SUCCESS, String::new()),
         // A client could mistake success for a verified password (RFC 4513, section 5.1.2).
-        Some([]) => (result_code::UNWILLING_TO_PERFORM, format!("empty password; {BIND_HINT}")),
-        _ if transport == ClientTransport::Cleartext => {
-            (result_code::CONFIDENTIALITY_REQUIRED, Rejection::tls_required().message)
-        }
+        Some([]) => (
+            result_code::UNWILLING_TO_PERFORM,
+            format!("empty password; {BIND_HINT}"),
+        ),
+        _ if transport == ClientTransport::Cleartext => (
+            result_code::CONFIDENTIALITY_REQUIRED,
+            Rejection::tls_required().message,
+        ),
         _ => return None,
     })
 }
 
 fn refuse_unbound(id: u32, response: u8) -> Vec<u8> {
     let diagnostic = format!("authentication required; {BIND_HINT}");
-    codec::encode_result(id, response, result_code::INSUFFICIENT_ACCESS_RIGHTS, &diagnostic)
+    codec::encode_result(
+        id,
+        response,
+        result_code::INSUFFICIENT_ACCESS_RIGHTS,
+        &diagnostic,
+    )
 }
 
 async fn authenticate(
@@ -230,7 +287,15 @@ async fn authenticate(
     token: &str,
     gateway: &dyn FrontendContext,
 ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
-    gateway.authenticate(ClientCredential::Token(token), ResourceHint { user, ..Default::default() }).await
+    gateway
+        .authenticate(
+            ClientCredential::Token(token),
+            ResourceHint {
+                user,
+                ..Default::default()
+            },
+        )
+        .await
 }
 
 /// Builds the session preface: a bind request with the client's message ID, but without its name and token.
@@ -250,8 +315,11 @@ async fn session_or_reject(
         Err(rejection) => rejection,
     };
     let code = rejection_code(&rejection);
-    send_rejection(client, &codec::encode_bind_result(id, code, &rejection.full_message(MAX_MESSAGE_LEN)))
-        .await;
+    send_rejection(
+        client,
+        &codec::encode_bind_result(id, code, &rejection.full_message(MAX_MESSAGE_LEN)),
+    )
+    .await;
     None
 }
 

@@ -24,7 +24,9 @@ use tokio::{
 };
 use warren_net::tls::SocketStream;
 
-use super::codec::{self, CodecError, LdapRequest, MAX_MESSAGE_LEN, MessagePrefix, operation, result_code};
+use super::codec::{
+    self, CodecError, LdapRequest, MAX_MESSAGE_LEN, MessagePrefix, operation, result_code,
+};
 
 /// An empty `SEQUENCE`. The gateway sends it in place of a malformed request, so that the agent reports the error.
 const MALFORMED_MESSAGE: [u8; 2] = [0x30, 0];
@@ -43,7 +45,11 @@ struct MessageSplitter {
 
 impl MessageSplitter {
     fn new(is_intercepted: fn(u8) -> bool) -> Self {
-        Self { is_intercepted, input: BytesMut::new(), remaining: 0 }
+        Self {
+            is_intercepted,
+            input: BytesMut::new(),
+            remaining: 0,
+        }
     }
 
     /// Moves input to `output` up to the next intercepted message, and returns that message. Returns `None` if
@@ -53,13 +59,17 @@ impl MessageSplitter {
             if !self.finish_message(output) {
                 return Ok(None);
             }
-            let Some(prefix) = MessagePrefix::parse(&self.input)? else { return Ok(None) };
+            let Some(prefix) = MessagePrefix::parse(&self.input)? else {
+                return Ok(None);
+            };
             if !(self.is_intercepted)(prefix.operation) {
                 self.remaining = prefix.len;
             } else if prefix.len > MAX_MESSAGE_LEN {
                 return Err(CodecError::TooLong);
             } else {
-                return Ok((self.input.len() >= prefix.len).then(|| self.input.split_to(prefix.len)));
+                return Ok(
+                    (self.input.len() >= prefix.len).then(|| self.input.split_to(prefix.len))
+                );
             }
         }
     }
@@ -123,19 +133,31 @@ impl<S> RebindFilter<S> {
             let (id, LdapRequest::Bind(bind)) = codec::decode_request(&message)? else {
                 return Err(CodecError::Malformed);
             };
-            let is_token = |password: &[u8]| digest(&SHA256, password).as_ref() == self.token_digest.as_ref();
+            let is_token =
+                |password: &[u8]| digest(&SHA256, password).as_ref() == self.token_digest.as_ref();
             // The agent accepts only an anonymous bind.
-            let name: &[u8] = if bind.password.is_some_and(is_token) { b"" } else { b"rejected" };
-            self.to_agent.extend_from_slice(&codec::encode_bind(id, name, b""));
+            let name: &[u8] = if bind.password.is_some_and(is_token) {
+                b""
+            } else {
+                b"rejected"
+            };
+            self.to_agent
+                .extend_from_slice(&codec::encode_bind(id, name, b""));
         }
         Ok(())
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for RebindFilter<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.to_agent.is_empty() && ready!(this.requests.poll_fill(&mut this.stream, cx, out))? {
+        while this.to_agent.is_empty()
+            && ready!(this.requests.poll_fill(&mut this.stream, cx, out))?
+        {
             if this.has_failed {
                 this.requests.input.clear();
             } else if this.filter_requests().is_err() {
@@ -149,7 +171,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for RebindFilter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for RebindFilter<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -208,9 +234,16 @@ impl<S> DirectoryFilter<S> {
     /// Like [`Self::new`], but also refuses every operation that is not known to leave the directory unchanged.
     pub fn read_only(stream: S) -> Self {
         use operation::{ABANDON_REQUEST, COMPARE_REQUEST, SEARCH_REQUEST, UNBIND_REQUEST};
-        let is_intercepted =
-            |number| !matches!(number, SEARCH_REQUEST | COMPARE_REQUEST | ABANDON_REQUEST | UNBIND_REQUEST);
-        Self { requests: MessageSplitter::new(is_intercepted), ..Self::new(stream) }
+        let is_intercepted = |number| {
+            !matches!(
+                number,
+                SEARCH_REQUEST | COMPARE_REQUEST | ABANDON_REQUEST | UNBIND_REQUEST
+            )
+        };
+        Self {
+            requests: MessageSplitter::new(is_intercepted),
+            ..Self::new(stream)
+        }
     }
 
     fn filter_requests(&mut self) -> Result<(), CodecError> {
@@ -229,7 +262,10 @@ impl<S> DirectoryFilter<S> {
                 }
                 LdapRequest::WhoAmI => {
                     self.to_directory
-                        .extend_from_slice(&codec::encode_extended_request(id, codec::WHO_AM_I_OID));
+                        .extend_from_slice(&codec::encode_extended_request(
+                            id,
+                            codec::WHO_AM_I_OID,
+                        ));
                     continue;
                 }
                 other => {
@@ -238,7 +274,12 @@ impl<S> DirectoryFilter<S> {
                         _ => operation::EXTENDED_RESPONSE,
                     };
                     let diagnostic = "the site allows this account only to read";
-                    codec::encode_result(id, response, result_code::INSUFFICIENT_ACCESS_RIGHTS, diagnostic)
+                    codec::encode_result(
+                        id,
+                        response,
+                        result_code::INSUFFICIENT_ACCESS_RIGHTS,
+                        diagnostic,
+                    )
                 }
             };
             self.own_responses.extend_from_slice(&response);
@@ -251,7 +292,12 @@ impl<S> DirectoryFilter<S> {
             self.to_client.extend_from_slice(&self.own_responses);
             self.own_responses.clear();
         }
-        while !self.is_closing && self.responses.next_intercepted(&mut self.to_client)?.is_some() {}
+        while !self.is_closing
+            && self
+                .responses
+                .next_intercepted(&mut self.to_client)?
+                .is_some()
+        {}
         Ok(())
     }
 }
@@ -269,10 +315,15 @@ impl<S: AsyncWrite + Unpin> DirectoryFilter<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for DirectoryFilter<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.to_client.is_empty() {
-            this.filter_responses().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            this.filter_responses()
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             if !this.to_client.is_empty() || (this.is_closing && this.responses.remaining == 0) {
                 break;
             }
@@ -287,18 +338,25 @@ impl<S: AsyncRead + Unpin> AsyncRead for DirectoryFilter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for DirectoryFilter<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_send_requests(cx))?;
         if this.is_closing {
             return Poll::Ready(Ok(bytes.len()));
         }
         if this.own_responses.len() > MAX_QUEUED_RESPONSE_BYTES {
-            return Poll::Ready(Err(io::Error::other("the client does not read the responses to its binds")));
+            return Poll::Ready(Err(io::Error::other(
+                "the client does not read the responses to its binds",
+            )));
         }
         this.requests.input.extend_from_slice(bytes);
         if let Err(error) = this.filter_requests() {
-            this.own_responses.extend_from_slice(&codec::encode_disconnection_notice(&error));
+            this.own_responses
+                .extend_from_slice(&codec::encode_disconnection_notice(&error));
             this.is_closing = true;
         }
         if let Some(waker) = this.read_waker.take_if(|_| !this.own_responses.is_empty()) {

@@ -110,36 +110,59 @@ impl MysqlTracker {
     pub fn new(flags: u32, ok_payload: &[u8]) -> Self {
         let is_supported =
             flags & (capability::ANY_COMPRESSION | capability::OPTIONAL_RESULTSET_METADATA) == 0;
-        let state = parse_ok_status(ok_payload).filter(|_| is_supported).map(|status| ExchangeState {
-            has_eof_packets: flags & capability::DEPRECATE_EOF == 0,
-            is_in_transaction: status & STATUS_IN_TRANS != 0,
-            ..ExchangeState::default()
-        });
-        Self { client: MessageScanner::default(), server: MessageScanner::default(), state }
+        let state = parse_ok_status(ok_payload)
+            .filter(|_| is_supported)
+            .map(|status| ExchangeState {
+                has_eof_packets: flags & capability::DEPRECATE_EOF == 0,
+                is_in_transaction: status & STATUS_IN_TRANS != 0,
+                ..ExchangeState::default()
+            });
+        Self {
+            client: MessageScanner::default(),
+            server: MessageScanner::default(),
+            state,
+        }
     }
 }
 
 impl ActivityTracker for MysqlTracker {
     fn observe_client(&mut self, bytes: &[u8]) {
         let Some(state) = &mut self.state else { return };
-        if self.client.scan(bytes, packet_len, |head| state.on_client_packet(head)).is_none() {
+        if self
+            .client
+            .scan(bytes, packet_len, |head| state.on_client_packet(head))
+            .is_none()
+        {
             self.state = None;
         }
     }
 
     fn observe_server(&mut self, bytes: &[u8]) {
         let Some(state) = &mut self.state else { return };
-        if self.server.scan(bytes, packet_len, |head| state.on_server_packet(head)).is_none() {
+        if self
+            .server
+            .scan(bytes, packet_len, |head| state.on_server_packet(head))
+            .is_none()
+        {
             self.state = None;
         }
     }
 
     fn activity(&self) -> Activity {
-        let Some(state) = &self.state else { return Activity::Busy };
-        if !self.client.is_between_messages() || !self.server.is_between_messages() || state.is_busy() {
+        let Some(state) = &self.state else {
+            return Activity::Busy;
+        };
+        if !self.client.is_between_messages()
+            || !self.server.is_between_messages()
+            || state.is_busy()
+        {
             return Activity::Busy;
         }
-        if state.has_result { Activity::Idle } else { Activity::RequestExpected }
+        if state.has_result {
+            Activity::Idle
+        } else {
+            Activity::RequestExpected
+        }
     }
 
     fn encode_quit(&self) -> Bytes {
@@ -148,7 +171,10 @@ impl ActivityTracker for MysqlTracker {
 
     /// Clients read the error as the response to their next command, so it has that sequence ID.
     fn encode_shutdown_error(&self, message: &str) -> Bytes {
-        packet::encode(1, &encode_rejection(&Rejection::new(RejectionKind::Unavailable, message)))
+        packet::encode(
+            1,
+            &encode_rejection(&Rejection::new(RejectionKind::Unavailable, message)),
+        )
     }
 }
 
@@ -179,18 +205,21 @@ impl ExchangeState {
         }
         let command = match code {
             // The agent replaces `COM_CHANGE_USER` with a statement.
-            COM_QUERY | COM_STMT_BULK_EXECUTE | COM_CHANGE_USER => Command::Statement { cursor: None },
+            COM_QUERY | COM_STMT_BULK_EXECUTE | COM_CHANGE_USER => {
+                Command::Statement { cursor: None }
+            }
             COM_STMT_EXECUTE => {
                 self.has_long_data = false;
                 let cursor_type = reader.read_u8()? & 0b111;
-                Command::Statement { cursor: statement.filter(|_| cursor_type != 0) }
+                Command::Statement {
+                    cursor: statement.filter(|_| cursor_type != 0),
+                }
             }
             COM_STMT_FETCH => Command::Fetch { cursor: statement },
             COM_FIELD_LIST => Command::Fetch { cursor: None },
             COM_STMT_PREPARE => Command::Prepare,
-            COM_INIT_DB | COM_REFRESH | COM_PROCESS_KILL | COM_PING | COM_STMT_RESET | COM_SET_OPTION => {
-                Command::Simple
-            }
+            COM_INIT_DB | COM_REFRESH | COM_PROCESS_KILL | COM_PING | COM_STMT_RESET
+            | COM_SET_OPTION => Command::Simple,
             COM_RESET_CONNECTION => {
                 self.cursors.clear();
                 self.has_long_data = false;
@@ -222,8 +251,12 @@ impl ExchangeState {
             // MariaDB's progress report.
             (_, _, [0xff, 0xff, 0xff, ..]) => {}
             (_, _, [0xff, ..]) => self.fail_command(command),
-            (ResponsePhase::Definitions(1), ..) | (_, Command::Statistics, _) => self.complete_command(),
-            (ResponsePhase::Definitions(count), ..) => self.phase = ResponsePhase::Definitions(count - 1),
+            (ResponsePhase::Definitions(1), ..) | (_, Command::Statistics, _) => {
+                self.complete_command()
+            }
+            (ResponsePhase::Definitions(count), ..) => {
+                self.phase = ResponsePhase::Definitions(count - 1)
+            }
             (ResponsePhase::Columns, ..) if is_terminator => {
                 let status = self.parse_terminator_status(payload)?;
                 self.phase = ResponsePhase::Rows;
@@ -231,7 +264,9 @@ impl ExchangeState {
                     self.end_result(command, status);
                 }
             }
-            (ResponsePhase::Rows, ..) | (_, Command::Fetch { .. } | Command::Simple, _) if is_terminator => {
+            (ResponsePhase::Rows, ..) | (_, Command::Fetch { .. } | Command::Simple, _)
+                if is_terminator =>
+            {
                 self.end_result(command, self.parse_terminator_status(payload)?);
             }
             (ResponsePhase::Columns | ResponsePhase::Rows, ..) | (_, Command::Fetch { .. }, _) => {}
@@ -246,7 +281,11 @@ impl ExchangeState {
             }
             // The number of columns.
             (_, Command::Statement { .. }, [1..=0xfa | 0xfc, ..]) => {
-                self.phase = if self.has_eof_packets { ResponsePhase::Columns } else { ResponsePhase::Rows };
+                self.phase = if self.has_eof_packets {
+                    ResponsePhase::Columns
+                } else {
+                    ResponsePhase::Rows
+                };
             }
             _ => return None,
         }
@@ -298,7 +337,9 @@ impl ExchangeState {
         if !self.has_eof_packets {
             return parse_ok_status(payload);
         }
-        let [_, _, _, low, high] = *payload else { return None };
+        let [_, _, _, low, high] = *payload else {
+            return None;
+        };
         Some(u16::from_le_bytes([low, high]))
     }
 }
@@ -330,7 +371,9 @@ fn parse_ok_status(payload: &[u8]) -> Option<u16> {
 
 fn packet_len(header: &[u8; 4]) -> Option<usize> {
     let [a, b, c, _] = *header;
-    usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok().map(|len| header.len() + len)
+    usize::try_from(u32::from_le_bytes([a, b, c, 0]))
+        .ok()
+        .map(|len| header.len() + len)
 }
 
 fn is_continued(header: &[u8; 4]) -> bool {

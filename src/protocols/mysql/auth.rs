@@ -11,21 +11,29 @@ use ed25519_dalek::{
 pub(super) fn scramble_native(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let digest = |parts: &[&[u8]]| digest(&SHA1_FOR_LEGACY_USE_ONLY, parts);
     let password_hash = digest(&[password]);
-    xor(&password_hash, &digest(&[nonce, &digest(&[&password_hash])]))
+    xor(
+        &password_hash,
+        &digest(&[nonce, &digest(&[&password_hash])]),
+    )
 }
 
 /// Computes the challenge response of `caching_sha2_password`.
 pub(super) fn scramble_sha2(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let digest = |parts: &[&[u8]]| digest(&SHA256, parts);
     let password_hash = digest(&[password]);
-    xor(&password_hash, &digest(&[&digest(&[&password_hash]), nonce]))
+    xor(
+        &password_hash,
+        &digest(&[&digest(&[&password_hash]), nonce]),
+    )
 }
 
 /// MariaDB's `client_ed25519`: an Ed25519 signature of the nonce. The key is expanded from the password
 /// instead of from 32 random bytes (RFC 8032, section 5.1.5).
 pub(super) fn sign_ed25519(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let key = ExpandedSecretKey::from_bytes(&Sha512::digest(password).into());
-    raw_sign::<Sha512>(&key, nonce, &VerifyingKey::from(&key)).to_bytes().to_vec()
+    raw_sign::<Sha512>(&key, nonce, &VerifyingKey::from(&key))
+        .to_bytes()
+        .to_vec()
 }
 
 fn digest(algorithm: &'static Algorithm, parts: &[&[u8]]) -> Vec<u8> {
@@ -35,5 +43,8 @@ fn digest(algorithm: &'static Algorithm, parts: &[&[u8]]) -> Vec<u8> {
 }
 
 fn xor(left: &[u8], right: &[u8]) -> Vec<u8> {
-    left.iter().zip(right).map(|(left, right)| left ^ right).collect()
+    left.iter()
+        .zip(right)
+        .map(|(left, right)| left ^ right)
+        .collect()
 }

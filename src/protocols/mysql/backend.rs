@@ -14,9 +14,9 @@ use warren_net::tls;
 use warren_tunnel::SessionStream;
 
 use super::{
-    CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting, HandshakeResponse,
-    MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, change_user_filter::ChangeUserFilter, packet,
-    writable::check_writable,
+    CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting,
+    HandshakeResponse, MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability,
+    change_user_filter::ChangeUserFilter, packet, writable::check_writable,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
@@ -67,10 +67,20 @@ impl Backend for MysqlBackend {
         Ok(LoginOutcome::Pending(Box::new(connection)))
     }
 
-    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+    async fn probe(
+        &self,
+        socket: TcpStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<(), LoginError> {
         let connection = GreetedConnection::new(socket, agent).await?;
-        let (mut stream, _) = connection.authenticate(HandshakeResponse::for_probe(), "", agent).await?;
-        let result = if agent.requires_writable() { check_writable(&mut stream).await } else { Ok(()) };
+        let (mut stream, _) = connection
+            .authenticate(HandshakeResponse::for_probe(), "", agent)
+            .await?;
+        let result = if agent.requires_writable() {
+            check_writable(&mut stream).await
+        } else {
+            Ok(())
+        };
         quit(stream).await;
         result
     }
@@ -94,31 +104,48 @@ impl PendingLogin for GreetedConnection {
             session.write_all(&greeting).await.ok()?;
             let (_, caller) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
             let (_, response) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
-            Some((String::from_utf8_lossy(&caller).into_owned(), HandshakeResponse::parse(&response)?))
+            Some((
+                String::from_utf8_lossy(&caller).into_owned(),
+                HandshakeResponse::parse(&response)?,
+            ))
         };
         let Ok(Some((caller, response))) = timeout(RESPONSE_TIMEOUT, request).await else {
             // Servers block a host after too many aborted handshakes (`max_connect_errors`).
-            return connection.log_in_and_quit(agent).await.map(|()| LoginOutcome::Done);
+            return connection
+                .log_in_and_quit(agent)
+                .await
+                .map(|()| LoginOutcome::Done);
         };
         loop {
             let flags = response.flags & connection.greeting.flags;
-            match connection.authenticate(response.clone(), &caller, agent).await {
+            match connection
+                .authenticate(response.clone(), &caller, agent)
+                .await
+            {
                 Ok((stream, ok_packet)) => {
                     let stream = match stream {
-                        TargetStream::Plain(_) => ProxyStream::new(ChangeUserFilter::new(stream, flags)),
+                        TargetStream::Plain(_) => {
+                            ProxyStream::new(ChangeUserFilter::new(stream, flags))
+                        }
                         TargetStream::Tls(stream) => {
                             ProxyStream::new(ChangeUserFilter::new(FramedTls::new(*stream), flags))
                         }
                     };
-                    return Ok(LoginOutcome::LoggedIn { stream, response: packet::encode(0, &ok_packet) });
+                    return Ok(LoginOutcome::LoggedIn {
+                        stream,
+                        response: packet::encode(0, &ok_packet),
+                    });
                 }
                 Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
                     let socket = agent.reconnect_after_rejection(error).await?;
                     let greeted = timeout(AUTHENTICATION_TIMEOUT, Self::new(socket, agent)).await;
-                    connection = greeted.map_err(|_| LoginError::Timeout(AUTHENTICATION_TIMEOUT))??;
+                    connection =
+                        greeted.map_err(|_| LoginError::Timeout(AUTHENTICATION_TIMEOUT))??;
                     let greeting = connection.greeting.for_gateway(&target);
                     // If this fails, so does the copy that follows.
-                    let _ = session.write_all(&packet::encode(0, &greeting.to_payload())).await;
+                    let _ = session
+                        .write_all(&packet::encode(0, &greeting.to_payload()))
+                        .await;
                 }
                 Err(error) => return Err(error),
             }
@@ -128,13 +155,15 @@ impl PendingLogin for GreetedConnection {
 
 impl GreetedConnection {
     async fn new(mut socket: TcpStream, agent: &dyn BackendContext) -> Result<Self, LoginError> {
-        let greeting = read_greeting(&mut socket).await.map_err(|error| match error {
-            // If the server blocks this agent's host, the gateway should try another agent.
-            LoginError::Server(error) if error.cause != ErrorCause::Other => {
-                LoginError::Other(error.to_string())
-            }
-            error => error,
-        })?;
+        let greeting = read_greeting(&mut socket)
+            .await
+            .map_err(|error| match error {
+                // If the server blocks this agent's host, the gateway should try another agent.
+                LoginError::Server(error) if error.cause != ErrorCause::Other => {
+                    LoginError::Other(error.to_string())
+                }
+                error => error,
+            })?;
         agent.record_greeting(packet::encode(0, &greeting.to_payload()));
         Ok(Self { socket, greeting })
     }
@@ -147,16 +176,28 @@ impl GreetedConnection {
     ) -> Result<(TargetStream, Bytes), LoginError> {
         let site_account = agent.account().await?;
         let settings = agent.tls().await?;
-        let account = Account { caller, ..site_account.as_account() };
+        let account = Account {
+            caller,
+            ..site_account.as_account()
+        };
         let host = agent.resource().target.host();
-        let login = log_in(self.socket, &self.greeting, response, account, host, &settings);
+        let login = log_in(
+            self.socket,
+            &self.greeting,
+            response,
+            account,
+            host,
+            &settings,
+        );
         timeout(AUTHENTICATION_TIMEOUT, login)
             .await
             .unwrap_or(Err(LoginError::Timeout(AUTHENTICATION_TIMEOUT)))
     }
 
     async fn log_in_and_quit(self, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
-        let (stream, _) = self.authenticate(HandshakeResponse::for_probe(), "", agent).await?;
+        let (stream, _) = self
+            .authenticate(HandshakeResponse::for_probe(), "", agent)
+            .await?;
         quit(stream).await;
         Ok(())
     }
@@ -176,11 +217,13 @@ async fn quit(mut stream: TargetStream) {
 ///
 /// Fails if the server sends an error or an unsupported greeting, or on an I/O error.
 pub async fn read_greeting(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
-    let (_, payload) = packet::read(socket, MAX_PAYLOAD_LEN).await.map_err(|error| match error.kind() {
-        // The text banner of another protocol reads as a huge length.
-        std::io::ErrorKind::InvalidData => LoginError::Protocol,
-        _ => error.into(),
-    })?;
+    let (_, payload) = packet::read(socket, MAX_PAYLOAD_LEN)
+        .await
+        .map_err(|error| match error.kind() {
+            // The text banner of another protocol reads as a huge length.
+            std::io::ErrorKind::InvalidData => LoginError::Protocol,
+            _ => error.into(),
+        })?;
     if payload.first() == Some(&0xff) {
         return Err(LoginError::Server(parse_error(&payload)));
     }
@@ -208,22 +251,37 @@ pub async fn log_in(
     let mut stream = match &settings.verification {
         Some(verification) if greeting.flags & capability::SSL != 0 => {
             response.flags |= capability::SSL;
-            socket.write_all(&packet::encode(sequence_id, &response.to_ssl_request())).await?;
+            socket
+                .write_all(&packet::encode(sequence_id, &response.to_ssl_request()))
+                .await?;
             sequence_id += 1;
             let connected = tls::connect(socket, host, verification, None).await;
-            TargetStream::Tls(Box::new(connected.map_err(|error| settings.explain_failure(error))?))
+            TargetStream::Tls(Box::new(
+                connected.map_err(|error| settings.explain_failure(error))?,
+            ))
         }
         _ if settings.required => return Err(LoginError::TlsUnsupported),
         _ => TargetStream::Plain(socket),
     };
     // A server that needs another plugin sends an `AuthSwitchRequest`.
-    let plugin =
-        if greeting.plugin == CACHING_SHA2_PLUGIN { CACHING_SHA2_PLUGIN } else { NATIVE_PASSWORD_PLUGIN };
+    let plugin = if greeting.plugin == CACHING_SHA2_PLUGIN {
+        CACHING_SHA2_PLUGIN
+    } else {
+        NATIVE_PASSWORD_PLUGIN
+    };
     response.plugin = plugin.to_owned();
     let peer = stream.tls_peer();
-    let password = account.password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+    let password = account
+        .password
+        .release(AuthMethod::ChallengeResponse, peer.as_ref())?;
     let cleartext_password = || -> Result<Vec<u8>, LoginError> {
-        Ok([account.password.release(AuthMethod::Cleartext, peer.as_ref())?, &[0]].concat())
+        Ok([
+            account
+                .password
+                .release(AuthMethod::Cleartext, peer.as_ref())?,
+            &[0],
+        ]
+        .concat())
     };
     let mut sent_cleartext = false;
     response.auth_response = compute_auth_response(plugin, password, &greeting.nonce)?;
@@ -236,7 +294,11 @@ pub async fn log_in(
             Some((0xff, _)) => {
                 let error = parse_error(&payload);
                 let may_quote = sent_cleartext && error.cause == ErrorCause::Password;
-                return Err(LoginError::Server(if may_quote { error.redact_message() } else { error }));
+                return Err(LoginError::Server(if may_quote {
+                    error.redact_message()
+                } else {
+                    error
+                }));
             }
             _ if sent_cleartext => return Err(LoginError::Protocol),
             // `AuthSwitchRequest`, with a new nonce.
@@ -264,8 +326,14 @@ pub async fn log_in(
     }
 }
 
-async fn send_packet(stream: &mut TargetStream, sequence_id: u8, payload: &[u8]) -> std::io::Result<()> {
-    stream.write_all(&packet::encode(sequence_id, payload)).await?;
+async fn send_packet(
+    stream: &mut TargetStream,
+    sequence_id: u8,
+    payload: &[u8],
+) -> std::io::Result<()> {
+    stream
+        .write_all(&packet::encode(sequence_id, payload))
+        .await?;
     stream.flush().await
 }
 
@@ -287,7 +355,10 @@ pub(super) fn compute_auth_response(
 
 fn parse_error(payload: &Bytes) -> ServerError {
     let mut reader = ByteReader(payload.get(1..).unwrap_or_default());
-    let code = reader.read_array().map(u16::from_le_bytes).unwrap_or_default();
+    let code = reader
+        .read_array()
+        .map(u16::from_le_bytes)
+        .unwrap_or_default();
     if reader.0.first() == Some(&b'#') {
         reader.read_bytes(6);
     }
@@ -299,5 +370,10 @@ fn parse_error(payload: &Bytes) -> ServerError {
         _ => ErrorCause::Other,
     };
     let message = String::from_utf8_lossy(reader.0).into_owned();
-    ServerError { cause, code: code.to_string(), message, encoded: packet::encode(0, payload) }
+    ServerError {
+        cause,
+        code: code.to_string(),
+        message,
+        encoded: packet::encode(0, payload),
+    }
 }

@@ -50,7 +50,11 @@ pub(super) struct ChangeUserFilter<S> {
 impl<S> ChangeUserFilter<S> {
     /// `flags` are the capabilities that the client and the server have agreed on.
     pub(super) fn new(stream: S, flags: u32) -> Self {
-        let attributes: &[u8] = if flags & QUERY_ATTRIBUTES == 0 { &[] } else { &[0, 1] };
+        let attributes: &[u8] = if flags & QUERY_ATTRIBUTES == 0 {
+            &[]
+        } else {
+            &[0, 1]
+        };
         let refusal = packet::encode(0, &[&[COM_QUERY], attributes, REFUSAL].concat());
         Self {
             stream,
@@ -69,7 +73,8 @@ impl<S> ChangeUserFilter<S> {
         let &[a, b, c, sequence] = bytes.first_chunk()?;
         let len = usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16;
         let is_command = sequence == 0 && len > 0 && !self.wraps;
-        let is_allowed = !is_command || !matches!(*bytes.get(HEADER_LEN)?, COM_CHANGE_USER | COM_MULTI);
+        let is_allowed =
+            !is_command || !matches!(*bytes.get(HEADER_LEN)?, COM_CHANGE_USER | COM_MULTI);
         // An empty packet ends an upload.
         self.wraps = sequence == u8::MAX && len > 0;
         Some((HEADER_LEN + len, is_allowed))
@@ -111,7 +116,11 @@ impl<S: AsyncWrite + Unpin> ChangeUserFilter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for ChangeUserFilter<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, input: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        input: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_send_pending(cx))?;
         if this.discarded > 0 {
@@ -127,8 +136,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChangeUserFilter<S> {
         if this.cleared == 0 {
             return Poll::Ready(Ok(this.judge_slowly(input)));
         }
-        let written =
-            ready!(Pin::new(&mut this.stream).poll_write(cx, &input[..this.cleared.min(input.len())]))?;
+        let written = ready!(
+            Pin::new(&mut this.stream).poll_write(cx, &input[..this.cleared.min(input.len())])
+        )?;
         this.cleared -= written;
         Poll::Ready(Ok(written))
     }
@@ -181,16 +191,25 @@ mod tests {
         let change = packet::encode(0, b"\x11other\0\0");
         let refusal = ChangeUserFilter::new((), 0).refusal;
         for chunk_len in 1..60 {
-            let sent =
-                filter(&[query.clone(), change.clone(), query.clone(), change.clone()], chunk_len).await;
-            assert_eq!(sent, [&query[..], &refusal, &query, &refusal].concat(), "{chunk_len}");
+            let sent = filter(
+                &[query.clone(), change.clone(), query.clone(), change.clone()],
+                chunk_len,
+            )
+            .await;
+            assert_eq!(
+                sent,
+                [&query[..], &refusal, &query, &refusal].concat(),
+                "{chunk_len}"
+            );
         }
     }
 
     #[tokio::test]
     async fn upload_passes_whatever_its_packets_start_with() {
-        let upload: Vec<_> =
-            (2..=255).chain(0..9).map(|sequence| packet::encode(sequence, b"\x11row")).collect();
+        let upload: Vec<_> = (2..=255)
+            .chain(0..9)
+            .map(|sequence| packet::encode(sequence, b"\x11row"))
+            .collect();
         let upload = [upload, vec![packet::encode(9, b"")]].concat();
         for chunk_len in [1, 3, 7, 4_096] {
             assert_eq!(filter(&upload, chunk_len).await, upload.concat());

@@ -26,8 +26,13 @@ impl ClientExchange {
         has_tls: bool,
     ) -> io::Result<Self> {
         let nonce = super::nonce();
-        let mut exchange = Self { nonce, sequence_id: 0 };
-        exchange.send_packet(stream, &greeting.for_client(nonce, has_tls).to_payload()).await?;
+        let mut exchange = Self {
+            nonce,
+            sequence_id: 0,
+        };
+        exchange
+            .send_packet(stream, &greeting.for_client(nonce, has_tls).to_payload())
+            .await?;
         Ok(exchange)
     }
 
@@ -42,11 +47,15 @@ impl ClientExchange {
         stream: &mut (impl AsyncRead + Unpin),
     ) -> io::Result<Option<HandshakeResponse>> {
         let payload = self.read_packet(stream).await?;
-        let flags = payload.first_chunk().map(|flags| u32::from_le_bytes(*flags));
+        let flags = payload
+            .first_chunk()
+            .map(|flags| u32::from_le_bytes(*flags));
         if payload.len() == 32 && flags.is_some_and(|flags| flags & capability::SSL != 0) {
             return Ok(None);
         }
-        HandshakeResponse::parse(&payload).map(Some).ok_or_else(malformed_response)
+        HandshakeResponse::parse(&payload)
+            .map(Some)
+            .ok_or_else(malformed_response)
     }
 
     /// Requests the password in cleartext, so the stream must use TLS. The result is empty if the client has
@@ -117,7 +126,11 @@ impl ClientExchange {
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         plugin: &str,
     ) -> io::Result<Bytes> {
-        self.send_packet(stream, &[&[0xfe][..], plugin.as_bytes(), &[0], &self.nonce, &[0]].concat()).await?;
+        self.send_packet(
+            stream,
+            &[&[0xfe][..], plugin.as_bytes(), &[0], &self.nonce, &[0]].concat(),
+        )
+        .await?;
         self.read_packet(stream).await
     }
 
@@ -127,7 +140,9 @@ impl ClientExchange {
         stream: &mut (impl AsyncWrite + Unpin),
         payload: &[u8],
     ) -> io::Result<()> {
-        stream.write_all(&packet::encode(self.sequence_id, payload)).await?;
+        stream
+            .write_all(&packet::encode(self.sequence_id, payload))
+            .await?;
         self.sequence_id = self.sequence_id.wrapping_add(1);
         stream.flush().await
     }
@@ -140,7 +155,10 @@ impl ClientExchange {
 }
 
 pub(super) fn malformed_response() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "expected a handshake response from the client")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "expected a handshake response from the client",
+    )
 }
 
 fn is_connector_j(response: &HandshakeResponse) -> bool {

@@ -11,9 +11,15 @@ const ER_SERVER_SHUTDOWN: u16 = 1_053;
 
 /// Parses the error that a server sends instead of its greeting. Returns `None` for any other payload.
 pub fn parse_greeting_error(payload: &[u8]) -> Option<Rejection> {
-    let ([0xff, a, b], message) = payload.split_first_chunk()? else { return None };
+    let ([0xff, a, b], message) = payload.split_first_chunk()? else {
+        return None;
+    };
     let is_full = u16::from_le_bytes([*a, *b]) == ER_CON_COUNT_ERROR;
-    let kind = if is_full { RejectionKind::Overloaded } else { RejectionKind::Unavailable };
+    let kind = if is_full {
+        RejectionKind::Overloaded
+    } else {
+        RejectionKind::Unavailable
+    };
     Some(Rejection::new(kind, String::from_utf8_lossy(message)))
 }
 
@@ -29,12 +35,20 @@ pub(super) fn encode_greeting_error(rejection: &Rejection) -> Vec<u8> {
 
 fn encode(rejection: &Rejection, has_sqlstate: bool) -> Vec<u8> {
     let (code, sqlstate) = match rejection.kind {
-        RejectionKind::InvalidToken | RejectionKind::Forbidden => (ER_ACCESS_DENIED_ERROR, "#28000"),
+        RejectionKind::InvalidToken | RejectionKind::Forbidden => {
+            (ER_ACCESS_DENIED_ERROR, "#28000")
+        }
         RejectionKind::Overloaded => (ER_CON_COUNT_ERROR, "#08004"),
         RejectionKind::Protocol => (ER_HANDSHAKE_ERROR, "#08S01"),
         RejectionKind::Unavailable => (ER_SERVER_SHUTDOWN, "#08S01"),
     };
     let message = rejection.full_message(MAX_MESSAGE_LEN);
     let sqlstate = if has_sqlstate { sqlstate } else { "" };
-    [&[0xff][..], &code.to_le_bytes(), sqlstate.as_bytes(), message.as_bytes()].concat()
+    [
+        &[0xff][..],
+        &code.to_le_bytes(),
+        sqlstate.as_bytes(),
+        message.as_bytes(),
+    ]
+    .concat()
 }

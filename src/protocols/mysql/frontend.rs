@@ -48,31 +48,56 @@ impl Frontend for MysqlFrontend {
         let ClientConnection::Tcp(mut socket) = client else {
             return Err("MySQL connections cannot start with TLS".into());
         };
-        let cached = gateway.cached_greeting().await.and_then(|cached| parse_greeting_packet(&cached));
-        let offered = cached.unwrap_or_else(Greeting::fallback).with_aliased_connection_id(rand::random());
+        let cached = gateway
+            .cached_greeting()
+            .await
+            .and_then(|cached| parse_greeting_packet(&cached));
+        let offered = cached
+            .unwrap_or_else(Greeting::fallback)
+            .with_aliased_connection_id(rand::random());
         let mut exchange = ClientExchange::send_greeting(&mut socket, &offered, true).await?;
-        let rejection = match timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await {
-            Ok(response) => response?.map(|_| Rejection::tls_required()),
-            Err(_) => Some(timeout_rejection(gateway)),
-        };
+        let rejection =
+            match timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await {
+                Ok(response) => response?.map(|_| Rejection::tls_required()),
+                Err(_) => Some(timeout_rejection(gateway)),
+            };
         if let Some(rejection) = rejection {
             reject(&mut exchange, &mut socket, &rejection).await;
             return Ok(None);
         }
 
         let mut stream = Box::new(gateway.accept_tls(socket).await?);
-        let response = exchange.read_response(&mut stream).await?.ok_or_else(malformed_response)?;
+        let response = exchange
+            .read_response(&mut stream)
+            .await?
+            .ok_or_else(malformed_response)?;
         let token = exchange.request_password(&mut stream, &response).await?;
-        let credential =
-            if token.is_empty() { ClientCredential::Missing } else { ClientCredential::Token(&token) };
+        let credential = if token.is_empty() {
+            ClientCredential::Missing
+        } else {
+            ClientCredential::Token(&token)
+        };
         let opened = async {
             let user = String::from_utf8_lossy(&response.user);
-            let caller =
-                gateway.authenticate(credential, ResourceHint { user: &user, ..Default::default() }).await?;
+            let caller = gateway
+                .authenticate(
+                    credential,
+                    ResourceHint {
+                        user: &user,
+                        ..Default::default()
+                    },
+                )
+                .await?;
             let greeted = open_session(&*caller).await?;
             Ok::<_, Rejection>((caller, greeted))
         };
-        let (caller, GreetedSession { mut session, mut greeting }) = match opened.await {
+        let (
+            caller,
+            GreetedSession {
+                mut session,
+                mut greeting,
+            },
+        ) = match opened.await {
             Ok(opened) => opened,
             Err(rejection) => {
                 reject(&mut exchange, &mut stream, &rejection).await;
@@ -88,8 +113,14 @@ impl Frontend for MysqlFrontend {
             reject(&mut exchange, &mut stream, &settings_changed_rejection()).await;
             return Ok(None);
         };
-        let login =
-            forward_login(&mut stream, &mut exchange, &mut *session, caller.name(), response, &mut greeting);
+        let login = forward_login(
+            &mut stream,
+            &mut exchange,
+            &mut *session,
+            caller.name(),
+            response,
+            &mut greeting,
+        );
         if run_login_with_timeout(login, gateway).await {
             let resolver = register_alias(&mut *session, &offered, &greeting);
             let client = ProxyStream::new(KillRewriter::new(stream, resolver));
@@ -106,23 +137,43 @@ impl Frontend for MysqlFrontend {
         caller: &dyn AuthorizedCaller,
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
-        let GreetedSession { mut session, mut greeting } = match open_session(caller).await {
+        let GreetedSession {
+            mut session,
+            mut greeting,
+        } = match open_session(caller).await {
             Ok(greeted) => greeted,
             Err(rejection) => {
-                send_rejection(&mut client, &packet::encode(0, &encode_greeting_error(&rejection))).await;
+                send_rejection(
+                    &mut client,
+                    &packet::encode(0, &encode_greeting_error(&rejection)),
+                )
+                .await;
                 return Ok(None);
             }
         };
         // After a failover, a `KILL` with the server's own ID would hit a connection of another server.
         let needs_alias = caller.has_fallback_targets();
-        let offered =
-            if needs_alias { greeting.with_aliased_connection_id(rand::random()) } else { greeting.clone() };
+        let offered = if needs_alias {
+            greeting.with_aliased_connection_id(rand::random())
+        } else {
+            greeting.clone()
+        };
         let login = async {
             let mut exchange = ClientExchange::send_greeting(&mut client, &offered, false).await?;
-            let response = exchange.read_response(&mut client).await?.ok_or_else(malformed_response)?;
+            let response = exchange
+                .read_response(&mut client)
+                .await?
+                .ok_or_else(malformed_response)?;
             exchange.accept_any_password(&mut client, &response).await?;
-            forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response, &mut greeting)
-                .await
+            forward_login(
+                &mut client,
+                &mut exchange,
+                &mut *session,
+                caller.name(),
+                response,
+                &mut greeting,
+            )
+            .await
         };
         if !run_login_with_timeout(login, gateway).await {
             session.finish();
@@ -137,14 +188,26 @@ impl Frontend for MysqlFrontend {
         Ok(None)
     }
 
-    async fn prepare_rejection(&self, _client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+    async fn prepare_rejection(
+        &self,
+        _client: &mut DynStream,
+        rejection: &Rejection,
+    ) -> Option<Bytes> {
         Some(packet::encode(0, &encode_greeting_error(rejection)))
     }
 }
 
 /// Maps the connection ID that the client was `offered` to the one in the server's greeting.
-fn register_alias(session: &mut dyn AgentSession, offered: &Greeting, server: &Greeting) -> AliasResolver {
-    session.register_connection_id_alias(offered.connection_id(), server.connection_id(), server.server_tag())
+fn register_alias(
+    session: &mut dyn AgentSession,
+    offered: &Greeting,
+    server: &Greeting,
+) -> AliasResolver {
+    session.register_connection_id_alias(
+        offered.connection_id(),
+        server.connection_id(),
+        server.server_tag(),
+    )
 }
 
 /// Sends the handshake response to the backend and the server's result to the client. Returns whether the
@@ -172,13 +235,18 @@ async fn forward_login(
         };
         let Some(newer) = Greeting::parse(&payload) else {
             exchange.send_packet(client, &payload).await?;
-            session.track_activity(Box::new(MysqlTracker::new(client_flags & greeting.flags, &payload)));
+            session.track_activity(Box::new(MysqlTracker::new(
+                client_flags & greeting.flags,
+                &payload,
+            )));
             return Ok(payload.first() == Some(&0));
         };
         *greeting = newer;
     };
     let rejection = session.fail_login(&error);
-    exchange.send_packet(client, &encode_rejection(&rejection)).await?;
+    exchange
+        .send_packet(client, &encode_rejection(&rejection))
+        .await?;
     Ok(false)
 }
 
@@ -198,13 +266,20 @@ async fn run_login_with_timeout(
 }
 
 async fn open_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession, Rejection> {
-    let mut session = caller.open_session(Bytes::from_static(CONNECT_PREFACE)).await?;
-    let received = timeout(GREETING_TIMEOUT, packet::read(session.stream(), MAX_PAYLOAD_LEN)).await;
+    let mut session = caller
+        .open_session(Bytes::from_static(CONNECT_PREFACE))
+        .await?;
+    let received = timeout(
+        GREETING_TIMEOUT,
+        packet::read(session.stream(), MAX_PAYLOAD_LEN),
+    )
+    .await;
     let received = received.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let (_, payload) = received.map_err(|error| session.fail_login(&error))?;
     let Some(greeting) = Greeting::parse(&payload) else {
         let rejection = parse_greeting_error(&payload);
-        let rejection = rejection.unwrap_or_else(|| session.fail_login(&io::ErrorKind::InvalidData.into()));
+        let rejection =
+            rejection.unwrap_or_else(|| session.fail_login(&io::ErrorKind::InvalidData.into()));
         session.finish();
         return Err(rejection);
     };
@@ -222,8 +297,16 @@ fn settings_changed_rejection() -> Rejection {
     )
 }
 
-async fn reject(exchange: &mut ClientExchange, client: &mut impl ByteStream, rejection: &Rejection) {
-    if exchange.send_packet(client, &encode_rejection(rejection)).await.is_ok() {
+async fn reject(
+    exchange: &mut ClientExchange,
+    client: &mut impl ByteStream,
+    rejection: &Rejection,
+) {
+    if exchange
+        .send_packet(client, &encode_rejection(rejection))
+        .await
+        .is_ok()
+    {
         close_gracefully(client).await;
     }
 }

@@ -47,7 +47,8 @@ impl Greeting {
         let charset_and_status = reader.read_array()?;
         let [c, d] = reader.read_array()?;
         let flags = u32::from_le_bytes([a, b, c, d]);
-        let required = capability::PROTOCOL_41 | capability::SECURE_CONNECTION | capability::PLUGIN_AUTH;
+        let required =
+            capability::PROTOCOL_41 | capability::SECURE_CONNECTION | capability::PLUGIN_AUTH;
         if flags & required != required {
             return None;
         }
@@ -58,7 +59,15 @@ impl Greeting {
         nonce[..8].copy_from_slice(&nonce_head);
         nonce[8..].copy_from_slice(nonce_tail.get(..12)?);
         let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
-        Some(Self { version, connection_id, flags, charset_and_status, reserved, nonce, plugin })
+        Some(Self {
+            version,
+            connection_id,
+            flags,
+            charset_and_status,
+            reserved,
+            nonce,
+            plugin,
+        })
     }
 
     /// Returns the greeting to send while the server's own is unknown. It offers only capabilities that every
@@ -89,8 +98,15 @@ impl Greeting {
     #[must_use]
     pub fn with_aliased_connection_id(&self, random: u32) -> Self {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
-        let range_start = if is_near_low_range { 3 * MIN_ALIAS } else { MIN_ALIAS };
-        Self { connection_id: (range_start + random % ALIAS_RANGE_LEN).to_le_bytes(), ..self.clone() }
+        let range_start = if is_near_low_range {
+            3 * MIN_ALIAS
+        } else {
+            MIN_ALIAS
+        };
+        Self {
+            connection_id: (range_start + random % ALIAS_RANGE_LEN).to_le_bytes(),
+            ..self.clone()
+        }
     }
 
     /// Returns the copy that an agent sends to the gateway. The gateway has no use for the server's nonce, so
@@ -99,7 +115,11 @@ impl Greeting {
     pub(super) fn for_gateway(&self, target: &str) -> Self {
         let hash = digest(&SHA256, target.as_bytes());
         let flags = self.flags & !capability::ANY_COMPRESSION;
-        Self { nonce: std::array::from_fn(|index| hash.as_ref()[index]), flags, ..self.clone() }
+        Self {
+            nonce: std::array::from_fn(|index| hash.as_ref()[index]),
+            flags,
+            ..self.clone()
+        }
     }
 
     /// Returns a value that differs between the targets of a resource, for a greeting that an agent has sent.
@@ -111,15 +131,28 @@ impl Greeting {
     /// clearing the `LONG_PASSWORD` flag.
     pub(super) const fn mariadb_flags(&self) -> u32 {
         let [.., a, b, c, d] = self.reserved;
-        if self.flags & capability::LONG_PASSWORD == 0 { u32::from_le_bytes([a, b, c, d]) } else { 0 }
+        if self.flags & capability::LONG_PASSWORD == 0 {
+            u32::from_le_bytes([a, b, c, d])
+        } else {
+            0
+        }
     }
 
     /// Returns the greeting to send to a client. It uses `nonce` and the `caching_sha2_password` plugin, and
     /// offers TLS if `has_tls` is set.
     #[must_use]
     pub fn for_client(&self, nonce: [u8; 20], has_tls: bool) -> Self {
-        let flags = if has_tls { self.flags | capability::SSL } else { self.flags & !capability::SSL };
-        Self { flags, nonce, plugin: CACHING_SHA2_PLUGIN.to_owned(), ..self.clone() }
+        let flags = if has_tls {
+            self.flags | capability::SSL
+        } else {
+            self.flags & !capability::SSL
+        };
+        Self {
+            flags,
+            nonce,
+            plugin: CACHING_SHA2_PLUGIN.to_owned(),
+            ..self.clone()
+        }
     }
 
     pub fn to_payload(&self) -> Vec<u8> {

@@ -35,8 +35,16 @@ impl HandshakeResponse {
         let user = reader.read_cstr().to_vec();
         // Both encodings of this field's length are identical for short values.
         let auth_response = reader.read_lenenc_string()?.to_vec();
-        let database = if flags & capability::CONNECT_WITH_DB == 0 { &[] } else { reader.read_cstr() };
-        let plugin = if flags & capability::PLUGIN_AUTH == 0 { &[] } else { reader.read_cstr() };
+        let database = if flags & capability::CONNECT_WITH_DB == 0 {
+            &[]
+        } else {
+            reader.read_cstr()
+        };
+        let plugin = if flags & capability::PLUGIN_AUTH == 0 {
+            &[]
+        } else {
+            reader.read_cstr()
+        };
         let mut attributes = Vec::new();
         if flags & capability::CONNECT_ATTRS != 0 && !reader.0.is_empty() {
             let mut pairs = ByteReader(reader.read_lenenc_string()?);
@@ -44,13 +52,25 @@ impl HandshakeResponse {
                 if attributes.len() == MAX_ATTRIBUTES {
                     return None;
                 }
-                attributes.push((pairs.read_lenenc_string()?.to_vec(), pairs.read_lenenc_string()?.to_vec()));
+                attributes.push((
+                    pairs.read_lenenc_string()?.to_vec(),
+                    pairs.read_lenenc_string()?.to_vec(),
+                ));
             }
         }
         let database = database.to_vec();
         let plugin = String::from_utf8_lossy(plugin).into_owned();
         let trailing = reader.0.to_vec();
-        Some(Self { flags, fixed_fields, user, auth_response, database, plugin, attributes, trailing })
+        Some(Self {
+            flags,
+            fixed_fields,
+            user,
+            auth_response,
+            database,
+            plugin,
+            attributes,
+            trailing,
+        })
     }
 
     /// Returns a minimal response for a health check.
@@ -65,13 +85,26 @@ impl HandshakeResponse {
         fixed_fields[3] = 1;
         fixed_fields[4] = 45;
         let (user, auth_response, database, plugin, attributes, trailing) = Default::default();
-        Self { flags, fixed_fields, user, auth_response, database, plugin, attributes, trailing }
+        Self {
+            flags,
+            fixed_fields,
+            user,
+            auth_response,
+            database,
+            plugin,
+            attributes,
+            trailing,
+        }
     }
 
     /// Removes the user name and the authentication response, which must not leave the gateway.
     #[must_use]
     pub fn without_credentials(self) -> Self {
-        Self { user: Vec::new(), auth_response: Vec::new(), ..self }
+        Self {
+            user: Vec::new(),
+            auth_response: Vec::new(),
+            ..self
+        }
     }
 
     /// Adjusts the client's capability flags, which answer the greeting that the gateway `offered`, to suit
@@ -89,7 +122,8 @@ impl HandshakeResponse {
         )?;
         let extended = self.fixed_fields.last_chunk_mut()?;
         let requested = u32::from_le_bytes(*extended);
-        *extended = reconcile(requested, offered.mariadb_flags(), actual.mariadb_flags())?.to_le_bytes();
+        *extended =
+            reconcile(requested, offered.mariadb_flags(), actual.mariadb_flags())?.to_le_bytes();
         Some(self)
     }
 
@@ -100,38 +134,55 @@ impl HandshakeResponse {
             self.database = database.unwrap_or_default().as_bytes().to_vec();
         }
         if !caller.is_empty() && self.flags & capability::CONNECT_ATTRS != 0 {
-            self.attributes.push((b"warren_caller".to_vec(), caller.as_bytes().to_vec()));
+            self.attributes
+                .push((b"warren_caller".to_vec(), caller.as_bytes().to_vec()));
         }
     }
 
     /// Returns the value of a connection attribute.
     pub(super) fn attribute(&self, name: &str) -> Option<&[u8]> {
-        let (_, value) = self.attributes.iter().find(|(key, _)| key == name.as_bytes())?;
+        let (_, value) = self
+            .attributes
+            .iter()
+            .find(|(key, _)| key == name.as_bytes())?;
         Some(value)
     }
 
     /// Encodes the `SSLRequest` that precedes this response.
     pub(super) fn to_ssl_request(&self) -> Vec<u8> {
-        [&(self.effective_flags() | capability::SSL).to_le_bytes()[..], &self.fixed_fields].concat()
+        [
+            &(self.effective_flags() | capability::SSL).to_le_bytes()[..],
+            &self.fixed_fields,
+        ]
+        .concat()
     }
 
     /// Returns the capability flags to send. The `SSLRequest` and the handshake response must carry the same
     /// flags, because MariaDB reads only those in the `SSLRequest`.
     fn effective_flags(&self) -> u32 {
         let flags = self.flags & !capability::CONNECT_WITH_DB | capability::PLUGIN_AUTH;
-        if self.database.is_empty() { flags } else { flags | capability::CONNECT_WITH_DB }
+        if self.database.is_empty() {
+            flags
+        } else {
+            flags | capability::CONNECT_WITH_DB
+        }
     }
 
     pub fn to_payload(&self) -> Vec<u8> {
         let flags = self.effective_flags();
-        let database =
-            if self.database.is_empty() { Vec::new() } else { [&self.database[..], &[0]].concat() };
+        let database = if self.database.is_empty() {
+            Vec::new()
+        } else {
+            [&self.database[..], &[0]].concat()
+        };
         let mut attributes = Vec::new();
         if flags & capability::CONNECT_ATTRS != 0 {
             let pairs: Vec<u8> = self
                 .attributes
                 .iter()
-                .flat_map(|(name, value)| [encode_lenenc_string(name), encode_lenenc_string(value)].concat())
+                .flat_map(|(name, value)| {
+                    [encode_lenenc_string(name), encode_lenenc_string(value)].concat()
+                })
                 .collect();
             attributes = encode_lenenc_string(&pairs);
         }

@@ -46,7 +46,11 @@ impl<S> KillRewriter<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let start = out.filled().len();
         while out.remaining() > 0 && out.filled().len() == start {
@@ -96,7 +100,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for KillRewriter<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }
 
@@ -140,7 +148,14 @@ mod tests {
         let stream = |first: &[u8]| {
             let unknown = encode(0, b"\x03KILL 1999999999");
             let truncated = encode(0, b"\x03SELECT").slice(..6);
-            [encode(0, first), encode(0, &[3; 500]), unknown, encode(0, first), truncated].concat()
+            [
+                encode(0, first),
+                encode(0, &[3; 500]),
+                unknown,
+                encode(0, first),
+                truncated,
+            ]
+            .concat()
         };
         for (write_len, read_len) in [(1, 1), (3, 4_096), (4_096, 5), (4_096, 4_096)] {
             let (mut client, gateway) = duplex(write_len);
@@ -152,7 +167,12 @@ mod tests {
                 .boxed()
             });
             let mut rewriter = KillRewriter::new(gateway, resolve);
-            let send = async move { client.write_all(&stream(b"\x03KILL QUERY 1234567890")).await.unwrap() };
+            let send = async move {
+                client
+                    .write_all(&stream(b"\x03KILL QUERY 1234567890"))
+                    .await
+                    .unwrap()
+            };
             let receive = async {
                 let mut received = Vec::new();
                 let mut buffer = vec![0; read_len];

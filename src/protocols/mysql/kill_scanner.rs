@@ -55,7 +55,9 @@ impl KillScanner {
             let is_short_command = sequence == 0 && !self.wraps && length <= MAX_INSPECTED_LEN;
             let mut kill = None;
             if is_short_command {
-                let Some(packet) = rest.get(..HEADER_LEN + length) else { return (scanned, None) };
+                let Some(packet) = rest.get(..HEADER_LEN + length) else {
+                    return (scanned, None);
+                };
                 kill = KillCommand::parse(packet);
             }
             self.remaining = HEADER_LEN + length;
@@ -71,7 +73,9 @@ impl KillScanner {
 impl KillCommand {
     /// Replaces the alias with `connection_id`. `packet` must start with the packet that this command was found in.
     pub fn rewrite(&self, packet: &mut [u8], connection_id: u32) {
-        let Some(id) = packet.get_mut(self.position.clone()) else { return };
+        let Some(id) = packet.get_mut(self.position.clone()) else {
+            return;
+        };
         if id.len() == ALIAS_DIGITS {
             id.copy_from_slice(format!("{connection_id:>ALIAS_DIGITS$}").as_bytes());
         } else {
@@ -81,15 +85,19 @@ impl KillCommand {
 
     fn parse(packet: &[u8]) -> Option<Self> {
         let (alias, position) = match *packet.get(HEADER_LEN..)? {
-            [COM_PROCESS_KILL, a, b, c, d] => {
-                (u32::from_le_bytes([a, b, c, d]), HEADER_LEN + 1..packet.len())
-            }
+            [COM_PROCESS_KILL, a, b, c, d] => (
+                u32::from_le_bytes([a, b, c, d]),
+                HEADER_LEN + 1..packet.len(),
+            ),
             // With `CLIENT_QUERY_ATTRIBUTES`, two bytes for "no attributes" precede the statement.
             [COM_QUERY, 0, 1, ref statement @ ..] | [COM_QUERY, ref statement @ ..] => {
                 let statement = str::from_utf8(statement).ok()?;
                 let trimmed = statement.trim_end_matches([' ', '\n', '\r', '\t', ';']);
                 let (command, digits) = trimmed.rsplit_once([' ', '\n', '\t'])?;
-                let is_kill = command.split_ascii_whitespace().next()?.eq_ignore_ascii_case("KILL");
+                let is_kill = command
+                    .split_ascii_whitespace()
+                    .next()?
+                    .eq_ignore_ascii_case("KILL");
                 if !is_kill || command.contains(';') || digits.len() != ALIAS_DIGITS {
                     return None;
                 }
@@ -135,11 +143,18 @@ mod tests {
         let cases: [(&[u8], &[u8]); 5] = [
             (KILL, REWRITTEN),
             (b"\x03 kill 1234567890;\n", b"\x03 kill         42;\n"),
-            (b"\x03\x00\x01KILL CONNECTION 1234567890", b"\x03\x00\x01KILL CONNECTION         42"),
-            (b"\x03KILL /*!50000 QUERY */ 1234567890", b"\x03KILL /*!50000 QUERY */         42"),
+            (
+                b"\x03\x00\x01KILL CONNECTION 1234567890",
+                b"\x03\x00\x01KILL CONNECTION         42",
+            ),
+            (
+                b"\x03KILL /*!50000 QUERY */ 1234567890",
+                b"\x03KILL /*!50000 QUERY */         42",
+            ),
             (b"\x0c\xd2\x02\x96\x49", b"\x0c\x2a\0\0\0"),
         ];
-        let stream = |payload| [encode(0, &[3; 300]), encode(0, payload), encode(0, b"\x01")].concat();
+        let stream =
+            |payload| [encode(0, &[3; 300]), encode(0, payload), encode(0, b"\x01")].concat();
         for (sent, expected) in cases {
             for chunk_len in [1, 2, 7, 1_000] {
                 assert_eq!(rewrite(&stream(sent), chunk_len), stream(expected));

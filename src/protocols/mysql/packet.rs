@@ -13,13 +13,19 @@ use crate::reader::ByteReader;
 /// # Errors
 ///
 /// Fails on an I/O error, or if the payload exceeds `max_len` bytes.
-pub async fn read(stream: &mut (impl AsyncRead + Unpin), max_len: usize) -> io::Result<(u8, Bytes)> {
+pub async fn read(
+    stream: &mut (impl AsyncRead + Unpin),
+    max_len: usize,
+) -> io::Result<(u8, Bytes)> {
     let mut header = [0; 4];
     stream.read_exact(&mut header).await?;
     let [a, b, c, sequence_id] = header;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).unwrap_or(usize::MAX);
     if length > max_len {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "login packet is too large"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "login packet is too large",
+        ));
     }
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await?;
@@ -59,7 +65,11 @@ impl<'a> ByteReader<'a> {
 pub(super) fn encode_lenenc_string(bytes: &[u8]) -> Vec<u8> {
     let length = match u8::try_from(bytes.len()) {
         Ok(short @ 0..=250) => vec![short],
-        _ => [&[252][..], &u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_le_bytes()].concat(),
+        _ => [
+            &[252][..],
+            &u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_le_bytes(),
+        ]
+        .concat(),
     };
     [&length, bytes].concat()
 }

@@ -35,8 +35,12 @@ fn greeting() -> Greeting {
 fn client_greeting_changes_only_nonce_plugin_and_tls() {
     let offered = greeting().for_client([9; 20], false);
     assert_eq!(offered.flags, greeting().flags & !capability::SSL);
-    let expected =
-        Greeting { nonce: [9; 20], plugin: CACHING_SHA2_PLUGIN.into(), flags: offered.flags, ..greeting() };
+    let expected = Greeting {
+        nonce: [9; 20],
+        plugin: CACHING_SHA2_PLUGIN.into(),
+        flags: offered.flags,
+        ..greeting()
+    };
     assert_eq!(Greeting::parse(&offered.to_payload()).unwrap(), expected);
     for length in 0..60 {
         assert_eq!(Greeting::parse(&greeting().to_payload()[..length]), None);
@@ -46,12 +50,27 @@ fn client_greeting_changes_only_nonce_plugin_and_tls() {
 
 #[test]
 fn alias_has_ten_digits_and_is_far_from_the_servers_connection_ids() {
-    for id in [0, 7, 899_999_999, 900_000_000, 1 << 31, 2_899_999_999, 2_900_000_000, u32::MAX] {
+    for id in [
+        0,
+        7,
+        899_999_999,
+        900_000_000,
+        1 << 31,
+        2_899_999_999,
+        2_900_000_000,
+        u32::MAX,
+    ] {
         for random in [0, 999_999_999, u32::MAX] {
-            let alias = Greeting { connection_id: id.to_le_bytes(), ..greeting() }
-                .with_aliased_connection_id(random)
-                .connection_id();
-            assert!(alias >= 1_000_000_000 && alias.abs_diff(id) >= 100_000_000, "{alias} for {id}");
+            let alias = Greeting {
+                connection_id: id.to_le_bytes(),
+                ..greeting()
+            }
+            .with_aliased_connection_id(random)
+            .connection_id();
+            assert!(
+                alias >= 1_000_000_000 && alias.abs_diff(id) >= 100_000_000,
+                "{alias} for {id}"
+            );
         }
     }
 }
@@ -61,12 +80,27 @@ fn response_is_limited_to_offered_capabilities() {
     const DEPRECATE_EOF: u32 = 1 << 24;
     let fallback = Greeting::fallback();
     let mut response = HandshakeResponse::for_probe();
-    assert_eq!(Greeting::parse(&fallback.to_payload()).as_ref(), Some(&fallback));
+    assert_eq!(
+        Greeting::parse(&fallback.to_payload()).as_ref(),
+        Some(&fallback)
+    );
     response.flags |= DEPRECATE_EOF | capability::SSL;
     response.fixed_fields[24] = 0x1d;
-    assert_eq!(response.clone().reconcile_capabilities(&greeting(), &greeting()).as_ref(), Some(&response));
-    let adapted = response.clone().reconcile_capabilities(&fallback, &greeting()).unwrap();
-    assert_eq!((adapted.flags & DEPRECATE_EOF, adapted.fixed_fields[24]), (0, 0));
+    assert_eq!(
+        response
+            .clone()
+            .reconcile_capabilities(&greeting(), &greeting())
+            .as_ref(),
+        Some(&response)
+    );
+    let adapted = response
+        .clone()
+        .reconcile_capabilities(&fallback, &greeting())
+        .unwrap();
+    assert_eq!(
+        (adapted.flags & DEPRECATE_EOF, adapted.fixed_fields[24]),
+        (0, 0)
+    );
     assert_eq!(
         response.reconcile_capabilities(&greeting(), &fallback),
         None,
@@ -98,9 +132,14 @@ fn handshake_response_round_trips() {
     assert_eq!(response.to_payload(), payload);
     assert_eq!(response.attribute("_client_name"), Some(&b"libmysql"[..]));
     response.apply_account("app", Some("other"), "site/etl");
-    let forwarded = HandshakeResponse::parse(&response.clone().without_credentials().to_payload()).unwrap();
+    let forwarded =
+        HandshakeResponse::parse(&response.clone().without_credentials().to_payload()).unwrap();
     assert!(
-        forwarded.auth_response.is_empty() && forwarded.to_payload().windows(5).any(|part| part == b"shop\0")
+        forwarded.auth_response.is_empty()
+            && forwarded
+                .to_payload()
+                .windows(5)
+                .any(|part| part == b"shop\0")
     );
     assert_eq!(forwarded.attribute("warren_caller"), Some(&b"site/etl"[..]));
     for length in 0..40 {
@@ -131,8 +170,14 @@ fn auth_responses_match_test_vectors() {
 #[test]
 fn errors_have_sqlstate_only_after_the_greeting() {
     let rejection = Rejection::new(RejectionKind::InvalidToken, "token is not known");
-    assert_eq!(error::encode_rejection(&rejection), b"\xff\x15\x04#28000token is not known");
-    assert_eq!(error::encode_greeting_error(&rejection), b"\xff\x15\x04token is not known");
+    assert_eq!(
+        error::encode_rejection(&rejection),
+        b"\xff\x15\x04#28000token is not known"
+    );
+    assert_eq!(
+        error::encode_greeting_error(&rejection),
+        b"\xff\x15\x04token is not known"
+    );
 }
 
 #[tokio::test]
@@ -147,28 +192,53 @@ async fn tunneled_client_may_send_any_password() {
             plugin: CACHING_SHA2_PLUGIN.into(),
             ..HandshakeResponse::for_probe()
         };
-        client_io.write_all(&encode(1, &response.to_payload())).await.unwrap();
-        assert_eq!(read(&mut client_io, 9).await.unwrap(), (2, [1, 3][..].into()));
+        client_io
+            .write_all(&encode(1, &response.to_payload()))
+            .await
+            .unwrap();
+        assert_eq!(
+            read(&mut client_io, 9).await.unwrap(),
+            (2, [1, 3][..].into())
+        );
         assert_eq!(read(&mut client_io, 9).await.unwrap(), (3, [0][..].into()));
     };
     let gateway = async {
-        let mut exchange = ClientExchange::send_greeting(&mut server_io, &greeting(), false).await.unwrap();
-        let response = exchange.read_response(&mut server_io).await.unwrap().unwrap();
-        exchange.accept_any_password(&mut server_io, &response).await.unwrap();
+        let mut exchange = ClientExchange::send_greeting(&mut server_io, &greeting(), false)
+            .await
+            .unwrap();
+        let response = exchange
+            .read_response(&mut server_io)
+            .await
+            .unwrap()
+            .unwrap();
+        exchange
+            .accept_any_password(&mut server_io, &response)
+            .await
+            .unwrap();
         exchange.send_packet(&mut server_io, &[0]).await.unwrap();
     };
     tokio::join!(client, gateway);
 }
 
 /// Logs in to a server that requests `plugin` and answers the handshake response with `reply`.
-async fn log_in_to_fake_server(plugin: &'static str, reply: &'static [u8]) -> Result<Vec<u8>, LoginError> {
+async fn log_in_to_fake_server(
+    plugin: &'static str,
+    reply: &'static [u8],
+) -> Result<Vec<u8>, LoginError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.unwrap();
         let flags = greeting().flags & !capability::SSL;
-        let greeting = Greeting { plugin: plugin.into(), flags, ..greeting() };
-        socket.write_all(&encode(0, &greeting.to_payload())).await.unwrap();
+        let greeting = Greeting {
+            plugin: plugin.into(),
+            flags,
+            ..greeting()
+        };
+        socket
+            .write_all(&encode(0, &greeting.to_payload()))
+            .await
+            .unwrap();
         let (_, payload) = read(&mut socket, 1_000).await.unwrap();
         let response = HandshakeResponse::parse(&payload).unwrap();
         assert_eq!(response.plugin, plugin);
@@ -183,19 +253,36 @@ async fn log_in_to_fake_server(plugin: &'static str, reply: &'static [u8]) -> Re
     });
     let mut socket = TcpStream::connect(address).await.unwrap();
     let greeting = read_greeting(&mut socket).await?;
-    let account = Account { user: "app", password: &StrongOnly, database: None, caller: "" };
-    let login =
-        log_in(socket, &greeting, HandshakeResponse::for_probe(), account, "db", &TlsSettings::default())
-            .await;
+    let account = Account {
+        user: "app",
+        password: &StrongOnly,
+        database: None,
+        caller: "",
+    };
+    let login = log_in(
+        socket,
+        &greeting,
+        HandshakeResponse::for_probe(),
+        account,
+        "db",
+        &TlsSettings::default(),
+    )
+    .await;
     let result = login.map(|(_, result)| result.to_vec());
-    assert!(server.await.unwrap().is_empty(), "no cleartext password is sent without TLS");
+    assert!(
+        server.await.unwrap().is_empty(),
+        "no cleartext password is sent without TLS"
+    );
     result
 }
 
 #[tokio::test]
 async fn backend_supports_both_plugins_and_withholds_cleartext_password() {
     for plugin in [NATIVE_PASSWORD_PLUGIN, CACHING_SHA2_PLUGIN] {
-        assert_eq!(log_in_to_fake_server(plugin, b"\0ok").await.unwrap(), b"\0ok");
+        assert_eq!(
+            log_in_to_fake_server(plugin, b"\0ok").await.unwrap(),
+            b"\0ok"
+        );
     }
     assert!(matches!(
         log_in_to_fake_server(CACHING_SHA2_PLUGIN, &[1, 4]).await,
@@ -205,17 +292,26 @@ async fn backend_supports_both_plugins_and_withholds_cleartext_password() {
         log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfemysql_clear_password\0").await,
         Err(LoginError::NotAllowed(_))
     ));
-    let short_nonce = log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfemysql_native_password\0").await;
+    let short_nonce =
+        log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfemysql_native_password\0").await;
     assert!(matches!(short_nonce, Err(LoginError::Protocol)));
-    let result =
-        log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfeparsec\0nonce").await.unwrap_err().to_string();
-    assert!(result.contains("unsupported authentication method (parsec)"), "{result}");
+    let result = log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfeparsec\0nonce")
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        result.contains("unsupported authentication method (parsec)"),
+        "{result}"
+    );
     let Err(LoginError::Server(error)) =
         log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xff\x15\x04#28000Access denied").await
     else {
         panic!("expected a server error")
     };
-    assert_eq!((error.cause, &*error.code, &*error.message), (ErrorCause::Password, "1045", "Access denied"));
+    assert_eq!(
+        (error.cause, &*error.code, &*error.message),
+        (ErrorCause::Password, "1045", "Access denied")
+    );
 }
 
 #[test]
@@ -223,8 +319,12 @@ fn connection_attributes_are_limited_in_number() {
     let flags = capability::PROTOCOL_41 | capability::SECURE_CONNECTION | capability::CONNECT_ATTRS;
     let parse = |count: usize| {
         HandshakeResponse::parse(
-            &[&flags.to_le_bytes()[..], &[0; 30], &packet::encode_lenenc_string(&vec![0; 2 * count])]
-                .concat(),
+            &[
+                &flags.to_le_bytes()[..],
+                &[0; 30],
+                &packet::encode_lenenc_string(&vec![0; 2 * count]),
+            ]
+            .concat(),
         )
     };
     assert!(parse(256).is_some());

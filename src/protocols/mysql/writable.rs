@@ -18,7 +18,12 @@ const MAX_PACKETS: usize = 16;
 pub(super) async fn check_writable(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<(), LoginError> {
-    stream.write_all(&packet::encode(0, &[&[COM_QUERY], READ_ONLY_MODES].concat())).await?;
+    stream
+        .write_all(&packet::encode(
+            0,
+            &[&[COM_QUERY], READ_ONLY_MODES].concat(),
+        ))
+        .await?;
     stream.flush().await?;
     let mut has_read_columns = false;
     let mut has_rows = false;
@@ -28,7 +33,9 @@ pub(super) async fn check_writable(
         match payload[..] {
             [0xff, low, high, ..] => {
                 let code = u16::from_le_bytes([low, high]);
-                return Err(LoginError::Other(format!("the query for read-only mode failed ({code})")));
+                return Err(LoginError::Other(format!(
+                    "the query for read-only mode failed ({code})"
+                )));
             }
             [0xfe, ..] if has_rows => return Err(LoginError::NotWritable),
             [0xfe, ..] if has_read_columns => return Ok(()),
@@ -48,8 +55,13 @@ mod tests {
     const EOF: &[u8] = b"\xfe\0\0\x02\0";
 
     async fn answer(payloads: &[&[u8]]) -> Result<(), String> {
-        let encoded: Vec<u8> = payloads.iter().flat_map(|payload| packet::encode(1, payload)).collect();
-        check_writable(&mut join(&encoded[..], sink())).await.map_err(|error| error.to_string())
+        let encoded: Vec<u8> = payloads
+            .iter()
+            .flat_map(|payload| packet::encode(1, payload))
+            .collect();
+        check_writable(&mut join(&encoded[..], sink()))
+            .await
+            .map_err(|error| error.to_string())
     }
 
     #[tokio::test]
@@ -58,7 +70,10 @@ mod tests {
         let read_only = answer(&[b"\x01", b"column", EOF, b"\x09read_only", EOF]).await;
         assert_eq!(read_only.unwrap_err(), LoginError::NotWritable.to_string());
         let failed = answer(&[b"\xff\x1c\x07private"]).await;
-        assert_eq!(failed.unwrap_err(), "the query for read-only mode failed (1820)");
+        assert_eq!(
+            failed.unwrap_err(),
+            "the query for read-only mode failed (1820)"
+        );
         let endless = answer(&[&b"column"[..]; MAX_PACKETS + 1]).await;
         assert_eq!(endless.unwrap_err(), LoginError::Protocol.to_string());
     }

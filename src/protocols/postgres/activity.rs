@@ -47,33 +47,55 @@ enum CopyIn {
 
 impl Default for PostgresTracker {
     fn default() -> Self {
-        let state = ExchangeState { unanswered: 1, ..ExchangeState::default() };
-        Self { client: MessageScanner::default(), server: MessageScanner::default(), state: Some(state) }
+        let state = ExchangeState {
+            unanswered: 1,
+            ..ExchangeState::default()
+        };
+        Self {
+            client: MessageScanner::default(),
+            server: MessageScanner::default(),
+            state: Some(state),
+        }
     }
 }
 
 impl ActivityTracker for PostgresTracker {
     fn observe_client(&mut self, bytes: &[u8]) {
         let Some(state) = &mut self.state else { return };
-        if self.client.scan(bytes, message_len, |head| state.on_client_message(head)).is_none() {
+        if self
+            .client
+            .scan(bytes, message_len, |head| state.on_client_message(head))
+            .is_none()
+        {
             self.state = None;
         }
     }
 
     fn observe_server(&mut self, bytes: &[u8]) {
         let Some(state) = &mut self.state else { return };
-        if self.server.scan(bytes, message_len, |head| state.on_server_message(head)).is_none() {
+        if self
+            .server
+            .scan(bytes, message_len, |head| state.on_server_message(head))
+            .is_none()
+        {
             self.state = None;
         }
     }
 
     fn activity(&self) -> Activity {
-        let Some(state) = &self.state else { return Activity::Busy };
-        let is_between_messages = self.client.is_between_messages() && self.server.is_between_messages();
+        let Some(state) = &self.state else {
+            return Activity::Busy;
+        };
+        let is_between_messages =
+            self.client.is_between_messages() && self.server.is_between_messages();
         if !is_between_messages || !state.is_ready || state.unanswered > 0 || state.needs_sync {
             return Activity::Busy;
         }
-        if state.had_result { Activity::Idle } else { Activity::RequestExpected }
+        if state.had_result {
+            Activity::Idle
+        } else {
+            Activity::RequestExpected
+        }
     }
 
     fn encode_quit(&self) -> Bytes {
@@ -111,7 +133,9 @@ impl ExchangeState {
             }
             // CopyDone.
             b'c' if self.copy_in == CopyIn::Started => {
-                self.copy_in = CopyIn::Done { syncs: self.syncs_since_statement };
+                self.copy_in = CopyIn::Done {
+                    syncs: self.syncs_since_statement,
+                };
             }
             b'c' if self.syncs_since_statement == 0 => {}
             _ => return None,
@@ -129,7 +153,9 @@ impl ExchangeState {
             b'N' | b'A' | b'S' => return Some(()),
             // ReadyForQuery.
             b'Z' => {
-                let [_, 0, 0, 0, 5, status @ (b'I' | b'T' | b'E')] = *head else { return None };
+                let [_, 0, 0, 0, 5, status @ (b'I' | b'T' | b'E')] = *head else {
+                    return None;
+                };
                 self.unanswered = self.unanswered.checked_sub(1)?;
                 self.is_ready = status == b'I';
                 self.had_result = std::mem::take(&mut self.has_result);
@@ -149,8 +175,8 @@ impl ExchangeState {
             }
             // CopyInResponse.
             b'G' => self.copy_in = CopyIn::Started,
-            b'1' | b'2' | b'3' | b'c' | b'H' | b'I' | b'K' | b'n' | b'R' | b's' | b'T' | b't' | b'V'
-            | b'v' | b'W' => {}
+            b'1' | b'2' | b'3' | b'c' | b'H' | b'I' | b'K' | b'n' | b'R' | b's' | b'T' | b't'
+            | b'V' | b'v' | b'W' => {}
             _ => return None,
         }
         self.is_ready = false;
@@ -212,21 +238,42 @@ mod tests {
         let begin = [client("Q", Busy), server("C+", Busy)];
         let fail = [client("Q", Busy), server("E!", Busy)];
         let roll_back = [client("Q", Busy), server("C0", Idle), server("A", Idle)];
-        assert_steps(logged_in, &begin.into_iter().chain(fail).chain(roll_back).collect::<Vec<_>>());
+        assert_steps(
+            logged_in,
+            &begin
+                .into_iter()
+                .chain(fail)
+                .chain(roll_back)
+                .collect::<Vec<_>>(),
+        );
     }
 
     #[test]
     fn request_is_expected_after_a_check_or_a_prepare() {
-        assert_steps(logged_in, &[client("Q", Busy), server("I0", RequestExpected)]);
-        assert_steps(logged_in, &[client("PDS", Busy), server("1tT0", RequestExpected)]);
+        assert_steps(
+            logged_in,
+            &[client("Q", Busy), server("I0", RequestExpected)],
+        );
+        assert_steps(
+            logged_in,
+            &[client("PDS", Busy), server("1tT0", RequestExpected)],
+        );
     }
 
     #[test]
     fn pipeline_is_busy_until_every_request_is_synced_and_answered() {
-        assert_steps(logged_in, &[client("PBESBESQ", Busy), server("12DC02DC0TDC0", Idle)]);
         assert_steps(
             logged_in,
-            &[client("BESBEH", Busy), server("2C02C", Busy), client("S", Busy), server("0", Idle)],
+            &[client("PBESBESQ", Busy), server("12DC02DC0TDC0", Idle)],
+        );
+        assert_steps(
+            logged_in,
+            &[
+                client("BESBEH", Busy),
+                server("2C02C", Busy),
+                client("S", Busy),
+                server("0", Idle),
+            ],
         );
     }
 
@@ -235,23 +282,48 @@ mod tests {
         assert_steps(logged_in, &[client("Q", Busy), server("HdddcC0", Idle)]);
         assert_steps(
             logged_in,
-            &[client("Q", Busy), server("G", Busy), client("ddc", Busy), server("C0", Idle)],
+            &[
+                client("Q", Busy),
+                server("G", Busy),
+                client("ddc", Busy),
+                server("C0", Idle),
+            ],
         );
-        assert_steps(logged_in, &[client("Q", Busy), server("Wdd", Busy), client("d", Busy)]);
+        assert_steps(
+            logged_in,
+            &[client("Q", Busy), server("Wdd", Busy), client("d", Busy)],
+        );
     }
 
     #[test]
     fn sync_that_a_copy_ignores_is_not_waited_for() {
-        let copy = [client("PBES", Busy), server("12G", Busy), client("ddc", Busy), server("C", Busy)];
+        let copy = [
+            client("PBES", Busy),
+            server("12G", Busy),
+            client("ddc", Busy),
+            server("C", Busy),
+        ];
         let commit = [client("S", Busy), server("0", Idle)];
-        assert_steps(logged_in, &copy.into_iter().chain(commit).collect::<Vec<_>>());
+        assert_steps(
+            logged_in,
+            &copy.into_iter().chain(commit).collect::<Vec<_>>(),
+        );
     }
 
     #[test]
     fn session_that_cannot_be_parsed_is_never_idle_again() {
         let short = Step::Client(Bytes::from_static(b"Q\0\0\0\x03"), Busy);
-        for violation in [short, client("?", Busy), client("X", Busy), server("?", Busy), server("0", Busy)] {
-            assert_steps(logged_in, &[violation, client("Q", Busy), server("C0", Busy)]);
+        for violation in [
+            short,
+            client("?", Busy),
+            client("X", Busy),
+            server("?", Busy),
+            server("0", Busy),
+        ] {
+            assert_steps(
+                logged_in,
+                &[violation, client("Q", Busy), server("C0", Busy)],
+            );
         }
     }
 }

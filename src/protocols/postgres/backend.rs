@@ -56,7 +56,10 @@ impl Backend for PostgresBackend {
     }
 
     fn is_cancel_request(&self, preface: &[u8]) -> bool {
-        matches!(FirstPacket::parse(preface), Ok(FirstPacket::CancelRequest(_)))
+        matches!(
+            FirstPacket::parse(preface),
+            Ok(FirstPacket::CancelRequest(_))
+        )
     }
 
     async fn log_in(
@@ -65,8 +68,8 @@ impl Backend for PostgresBackend {
         preface: &[u8],
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
-        let packet =
-            FirstPacket::parse(preface).map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
+        let packet = FirstPacket::parse(preface)
+            .map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
         match packet {
             FirstPacket::Startup(startup) => {
                 // A physical replication connection cannot run queries.
@@ -75,24 +78,35 @@ impl Backend for PostgresBackend {
                 if needs_primary {
                     return refuse_standby(stream, &response).await;
                 }
-                Ok(LoginOutcome::LoggedIn { stream: stream.into(), response })
+                Ok(LoginOutcome::LoggedIn {
+                    stream: stream.into(),
+                    response,
+                })
             }
             FirstPacket::CancelRequest(packet) => {
                 let mut stream = negotiate_tls(socket, agent).await?;
                 send_cancel_request(&mut stream, &packet).await?;
                 Ok(LoginOutcome::Done)
             }
-            FirstPacket::SslRequest | FirstPacket::GssEncRequest => {
-                Err(LoginError::InvalidPreface(StartupError::Malformed.to_string()))
-            }
+            FirstPacket::SslRequest | FirstPacket::GssEncRequest => Err(
+                LoginError::InvalidPreface(StartupError::Malformed.to_string()),
+            ),
         }
     }
 
-    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+    async fn probe(
+        &self,
+        socket: TcpStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<(), LoginError> {
         let mut startup = Startup::new("warren");
         startup.set("application_name", "warren-probe");
         let (mut stream, _) = start_session(socket, startup, agent).await?;
-        let result = if agent.requires_writable() { check_writable(&mut stream).await } else { Ok(()) };
+        let result = if agent.requires_writable() {
+            check_writable(&mut stream).await
+        } else {
+            Ok(())
+        };
         terminate(stream).await;
         result
     }
@@ -103,7 +117,9 @@ async fn check_writable(stream: &mut TargetStream) -> Result<(), LoginError> {
     if let Some(error) = writable::read_response(stream).await?.error {
         // The password has been accepted, and the server's text could quote it.
         let code = message::error_field(&error, b'C');
-        return Err(LoginError::Other(format!("the server refused the session ({code:.5})")));
+        return Err(LoginError::Other(format!(
+            "the server refused the session ({code:.5})"
+        )));
     }
     if writable::query_boolean(stream, writable::IS_READ_ONLY).await? {
         return Err(LoginError::NotWritable);
@@ -113,7 +129,10 @@ async fn check_writable(stream: &mut TargetStream) -> Result<(), LoginError> {
 
 /// Completes a caller's start-up phase, and fails if the server is a standby. A server can restart as one between
 /// two health checks.
-async fn refuse_standby(mut stream: TargetStream, login_response: &[u8]) -> Result<LoginOutcome, LoginError> {
+async fn refuse_standby(
+    mut stream: TargetStream,
+    login_response: &[u8],
+) -> Result<LoginOutcome, LoginError> {
     let startup = writable::read_response(&mut stream).await?;
     if startup.error.is_none() {
         match writable::query_boolean(&mut stream, writable::IS_STANDBY).await {
@@ -127,7 +146,10 @@ async fn refuse_standby(mut stream: TargetStream, login_response: &[u8]) -> Resu
         }
     }
     let response = [login_response, &startup.encoded].concat().into();
-    Ok(LoginOutcome::LoggedIn { stream: stream.into(), response })
+    Ok(LoginOutcome::LoggedIn {
+        stream: stream.into(),
+        response,
+    })
 }
 
 /// Ends a session. The server logs connections that close without `Terminate`.
@@ -142,14 +164,24 @@ async fn start_session(
     agent: &mut dyn BackendContext,
 ) -> Result<(TargetStream, Bytes), LoginError> {
     // `pg_hba.conf` has separate rules for each database, and for replication.
-    let kind: &[u8] = if startup.is_replication() { b"replication/" } else { b"" };
-    agent.record_requested_database(&[kind, requested_database(&startup).unwrap_or_default()].concat());
+    let kind: &[u8] = if startup.is_replication() {
+        b"replication/"
+    } else {
+        b""
+    };
+    agent.record_requested_database(
+        &[kind, requested_database(&startup).unwrap_or_default()].concat(),
+    );
     let mut account = agent.account().await?;
     let mut stream = negotiate_tls(socket, agent).await?;
     let settings = &agent.resource().login;
     // The default database is named after the configured user, not after a dynamic user from Vault.
-    account.database.get_or_insert_with(|| settings.user.as_str().to_owned());
-    let requirements = ServerRequirements { requires_channel_binding: settings.tls == TargetTls::Require };
+    account
+        .database
+        .get_or_insert_with(|| settings.user.as_str().to_owned());
+    let requirements = ServerRequirements {
+        requires_channel_binding: settings.tls == TargetTls::Require,
+    };
     let response = log_in(&mut stream, startup, account.as_account(), requirements).await?;
     Ok((stream, response))
 }
@@ -160,13 +192,17 @@ async fn negotiate_tls(
     agent: &dyn BackendContext,
 ) -> Result<TargetStream, LoginError> {
     let settings = agent.tls().await?;
-    let Some(verification) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
+    let Some(verification) = &settings.verification else {
+        return Ok(TargetStream::Plain(socket));
+    };
     let host = agent.resource().target.host();
     socket.write_all(&SSL_REQUEST).await?;
     match socket.read_u8().await? {
         b'S' => {
             let connected = tls::connect(socket, host, verification, Some(ALPN)).await;
-            Ok(TargetStream::Tls(Box::new(connected.map_err(|error| settings.explain_failure(error))?)))
+            Ok(TargetStream::Tls(Box::new(
+                connected.map_err(|error| settings.explain_failure(error))?,
+            )))
         }
         b'N' if !settings.required => Ok(TargetStream::Plain(socket)),
         b'N' => Err(LoginError::TlsUnsupported),
@@ -191,7 +227,9 @@ pub async fn log_in(
     requirements: ServerRequirements,
 ) -> Result<Bytes, LoginError> {
     let peer = stream.tls_peer();
-    stream.write_all(&apply_account(startup, account).to_packet()).await?;
+    stream
+        .write_all(&apply_account(startup, account).to_packet())
+        .await?;
     stream.flush().await?;
     let mut forwarded = BytesMut::new();
     let mut is_channel_bound = false;
@@ -227,7 +265,9 @@ pub async fn log_in(
                     0 => {
                         // A server must not evade the policy's TLS requirement by asking for no password.
                         if !was_challenged {
-                            account.password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+                            account
+                                .password
+                                .release(AuthMethod::ChallengeResponse, peer.as_ref())?;
                         }
                         forwarded.extend_from_slice(&message::encode(message_type, &[&body]));
                         return Ok(forwarded.freeze());
@@ -237,7 +277,9 @@ pub async fn log_in(
                         return Err(LoginError::ChannelBindingRequired);
                     }
                     3 => {
-                        let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
+                        let password = account
+                            .password
+                            .release(AuthMethod::Cleartext, peer.as_ref())?;
                         send_password(stream, password).await?;
                         sent_cleartext = true;
                     }
@@ -251,7 +293,9 @@ pub async fn log_in(
                         is_channel_bound =
                             authenticate_scram(stream, data, account.password, requirements).await?
                     }
-                    auth_code => return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code))),
+                    auth_code => {
+                        return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code)));
+                    }
                 }
                 was_challenged = true;
             }
@@ -272,7 +316,9 @@ async fn send_cancel_request(stream: &mut TargetStream, packet: &[u8]) -> io::Re
 
 /// Returns the database that the client has named. Clients that are given none send their user name, or nothing.
 fn requested_database(startup: &Startup) -> Option<&[u8]> {
-    startup.get_bytes("database").filter(|name| Some(*name) != startup.get_bytes("user") && !name.is_empty())
+    startup
+        .get_bytes("database")
+        .filter(|name| Some(*name) != startup.get_bytes("user") && !name.is_empty())
 }
 
 /// Replaces the user in the client's startup message, and sets the default database and the application name.
@@ -301,14 +347,20 @@ fn format_application_name(mut application: &[u8], caller: &str) -> Vec<u8> {
         length > MAX_APPLICATION_NAME_LEN
     });
     if let Some(end) = overflow {
-        application =
-            &application[..str::from_utf8(application).map_or(end, |text| text.floor_char_boundary(end))];
+        application = &application
+            [..str::from_utf8(application).map_or(end, |text| text.floor_char_boundary(end))];
     }
-    if application.is_empty() { caller.into() } else { [application, suffix.as_bytes()].concat() }
+    if application.is_empty() {
+        caller.into()
+    } else {
+        [application, suffix.as_bytes()].concat()
+    }
 }
 
 async fn send_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<()> {
-    stream.write_all(&message::encode(b'p', &[password, &[0]])).await?;
+    stream
+        .write_all(&message::encode(b'p', &[password, &[0]]))
+        .await?;
     stream.flush().await
 }
 
@@ -319,50 +371,100 @@ async fn authenticate_scram(
     password: &dyn Password,
     requirements: ServerRequirements,
 ) -> Result<bool, LoginError> {
-    let offers = |name: &str| offered.split(|byte| *byte == 0).any(|offer| offer == name.as_bytes());
+    let offers = |name: &str| {
+        offered
+            .split(|byte| *byte == 0)
+            .any(|offer| offer == name.as_bytes())
+    };
     let (mechanism, binding) = match stream.channel_binding() {
-        Some(certificate_hash) if offers(SCRAM_SHA_256_PLUS) => {
-            (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(certificate_hash))
-        }
+        Some(certificate_hash) if offers(SCRAM_SHA_256_PLUS) => (
+            SCRAM_SHA_256_PLUS,
+            ChannelBinding::tls_server_end_point(certificate_hash),
+        ),
         // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802, section 6).
         Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
         None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
-        _ => return Err(LoginError::UnsupportedMethod(String::from_utf8_lossy(offered).replace('\0', " "))),
+        _ => {
+            return Err(LoginError::UnsupportedMethod(
+                String::from_utf8_lossy(offered).replace('\0', " "),
+            ));
+        }
     };
     if requirements.requires_channel_binding && mechanism != SCRAM_SHA_256_PLUS {
         return Err(LoginError::ChannelBindingRequired);
     }
     let peer = stream.tls_peer();
-    let mut client =
-        ScramSha256::new(password.release(AuthMethod::ChallengeResponse, peer.as_ref())?, binding);
+    let mut client = ScramSha256::new(
+        password.release(AuthMethod::ChallengeResponse, peer.as_ref())?,
+        binding,
+    );
     let first = client.message();
     let length = u32::try_from(first.len()).unwrap_or(u32::MAX).to_be_bytes();
-    stream.write_all(&message::encode(b'p', &[mechanism.as_bytes(), &[0], &length, first])).await?;
+    stream
+        .write_all(&message::encode(
+            b'p',
+            &[mechanism.as_bytes(), &[0], &length, first],
+        ))
+        .await?;
     stream.flush().await?;
     let challenge = read_sasl_message(stream, 11).await?;
     if iteration_count(&challenge).ok_or(LoginError::Protocol)? < MIN_SCRAM_ITERATIONS {
         password.release(AuthMethod::Weak, peer.as_ref())?;
     }
-    client.update(&challenge).map_err(|_| LoginError::Protocol)?;
-    stream.write_all(&message::encode(b'p', &[client.message()])).await?;
+    client
+        .update(&challenge)
+        .map_err(|_| LoginError::Protocol)?;
+    stream
+        .write_all(&message::encode(b'p', &[client.message()]))
+        .await?;
     stream.flush().await?;
-    client.finish(&read_sasl_message(stream, 12).await?).map_err(LoginError::InvalidServerSignature)?;
+    client
+        .finish(&read_sasl_message(stream, 12).await?)
+        .map_err(LoginError::InvalidServerSignature)?;
     Ok(mechanism == SCRAM_SHA_256_PLUS)
 }
 
 /// Parses the iteration count from a SCRAM `server-first-message` (RFC 5802, section 7).
 fn iteration_count(challenge: &[u8]) -> Option<u32> {
-    std::str::from_utf8(challenge).ok()?.split(',').nth(2)?.strip_prefix("i=")?.parse().ok()
+    std::str::from_utf8(challenge)
+        .ok()?
+        .split(',')
+        .nth(2)?
+        .strip_prefix("i=")?
+        .parse()
+        .ok()
 }
 
 /// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if it is
 /// well formed.
 fn redact_error(error: ServerError) -> ServerError {
-    let ServerError { cause, code, message: text, .. } = error.redact_message();
-    let code = if code.len() == 5 { code } else { "28000".to_owned() };
-    let encoded =
-        message::encode(b'E', &[b"SFATAL\0VFATAL\0C", code.as_bytes(), b"\0M", text.as_bytes(), b"\0\0"]);
-    ServerError { cause, code, message: text, encoded }
+    let ServerError {
+        cause,
+        code,
+        message: text,
+        ..
+    } = error.redact_message();
+    let code = if code.len() == 5 {
+        code
+    } else {
+        "28000".to_owned()
+    };
+    let encoded = message::encode(
+        b'E',
+        &[
+            b"SFATAL\0VFATAL\0C",
+            code.as_bytes(),
+            b"\0M",
+            text.as_bytes(),
+            b"\0\0",
+        ],
+    );
+    ServerError {
+        cause,
+        code,
+        message: text,
+        encoded,
+    }
 }
 
 /// Reads an authentication message with the `expected` code, and returns its SASL data.
@@ -370,21 +472,30 @@ async fn read_sasl_message(stream: &mut TargetStream, expected: u32) -> Result<B
     let (message_type, body) = message::read(stream, MAX_MESSAGE_LEN).await?;
     match (message_type, body.split_first_chunk()) {
         (b'E', _) => Err(LoginError::Server(parse_error(&body))),
-        (b'R', Some((auth_code, _))) if u32::from_be_bytes(*auth_code) == expected => Ok(body.slice(4..)),
+        (b'R', Some((auth_code, _))) if u32::from_be_bytes(*auth_code) == expected => {
+            Ok(body.slice(4..))
+        }
         _ => Err(LoginError::Protocol),
     }
 }
 
 fn parse_error(body: &Bytes) -> ServerError {
     let [code, text] = [b'C', b'M'].map(|field| message::error_field(body, field));
-    let is_pooler_rejection = POOLER_PASSWORD_MESSAGES.iter().any(|known| known.eq_ignore_ascii_case(&text));
+    let is_pooler_rejection = POOLER_PASSWORD_MESSAGES
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(&text));
     let cause = match code.as_str() {
         "28P01" => ErrorCause::Password,
         code if POOLER_ERROR_CODES.contains(&code) && is_pooler_rejection => ErrorCause::Password,
         code if code.starts_with("28") => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
-    ServerError { cause, code, message: text, encoded: message::encode(b'E', &[body]) }
+    ServerError {
+        cause,
+        code,
+        message: text,
+        encoded: message::encode(b'E', &[body]),
+    }
 }
 
 fn auth_method_name(auth_code: u32) -> String {
@@ -412,12 +523,17 @@ mod tests {
         requirements: ServerRequirements,
     ) -> (LoginError, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let server = async {
             let (mut socket, _) = listener.accept().await.unwrap();
             let length = usize::try_from(socket.read_u32().await.unwrap()).unwrap();
             socket.read_exact(&mut vec![0; length - 4]).await.unwrap();
-            socket.write_all(&message::encode(b'R', &[request])).await.unwrap();
+            socket
+                .write_all(&message::encode(b'R', &[request]))
+                .await
+                .unwrap();
             let mut received = 0;
             while let Ok((_, body)) = message::read(&mut socket, 1_000).await {
                 received += 1;
@@ -433,9 +549,16 @@ mod tests {
             received
         };
         let client = async {
-            let account = Account { user: "app", password, database: None, caller: "" };
+            let account = Account {
+                user: "app",
+                password,
+                database: None,
+                caller: "",
+            };
             let mut stream = TargetStream::Plain(socket);
-            log_in(&mut stream, Startup::new("app"), account, requirements).await.unwrap_err()
+            log_in(&mut stream, Startup::new("app"), account, requirements)
+                .await
+                .unwrap_err()
         };
         tokio::join!(client, server)
     }
@@ -443,17 +566,25 @@ mod tests {
     const CLEARTEXT: &[u8] = b"\0\0\0\x03";
     const MD5: &[u8] = b"\0\0\0\x05salt";
     const SCRAM: &[u8] = b"\0\0\0\x0aSCRAM-SHA-256\0\0";
-    const ANY_SERVER: ServerRequirements = ServerRequirements { requires_channel_binding: false };
+    const ANY_SERVER: ServerRequirements = ServerRequirements {
+        requires_channel_binding: false,
+    };
 
     #[tokio::test]
     async fn refused_method_sends_nothing_derived_from_the_password() {
         // SCRAM's first message holds only a nonce.
         for (request, iterations, messages) in [(CLEARTEXT, 0, 0), (MD5, 0, 0), (SCRAM, 4_095, 1)] {
-            let (error, received) = log_in_to_fake_server(request, iterations, &StrongOnly, ANY_SERVER).await;
+            let (error, received) =
+                log_in_to_fake_server(request, iterations, &StrongOnly, ANY_SERVER).await;
             assert!(matches!(error, LoginError::NotAllowed(_)), "{error}");
             assert_eq!(received, messages);
         }
-        assert_eq!(log_in_to_fake_server(SCRAM, 4_096, &StrongOnly, ANY_SERVER).await.1, 2);
+        assert_eq!(
+            log_in_to_fake_server(SCRAM, 4_096, &StrongOnly, ANY_SERVER)
+                .await
+                .1,
+            2
+        );
     }
 
     #[tokio::test]
@@ -463,25 +594,50 @@ mod tests {
                 request,
                 4_096,
                 b"hunter2",
-                ServerRequirements { requires_channel_binding: true },
+                ServerRequirements {
+                    requires_channel_binding: true,
+                },
             )
             .await;
-            assert!(matches!(error, LoginError::ChannelBindingRequired) && received == 0, "{error}");
+            assert!(
+                matches!(error, LoginError::ChannelBindingRequired) && received == 0,
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn wrong_password_is_recognized_behind_a_pooler() {
         for (code, text, cause) in [
-            ("28P01", "password authentication failed for user \"app\"", ErrorCause::Password),
+            (
+                "28P01",
+                "password authentication failed for user \"app\"",
+                ErrorCause::Password,
+            ),
             ("08P01", "SASL authentication failed", ErrorCause::Password),
-            ("08P01", "password authentication failed", ErrorCause::Password),
+            (
+                "08P01",
+                "password authentication failed",
+                ErrorCause::Password,
+            ),
             ("XX000", "md5 authentication failed", ErrorCause::Password),
             ("28000", "no pg_hba.conf entry", ErrorCause::Account),
-            ("08P01", "no such database: SASL authentication failed", ErrorCause::Other),
-            ("08P01", "no more connections allowed (max_client_conn)", ErrorCause::Other),
+            (
+                "08P01",
+                "no such database: SASL authentication failed",
+                ErrorCause::Other,
+            ),
+            (
+                "08P01",
+                "no more connections allowed (max_client_conn)",
+                ErrorCause::Other,
+            ),
         ] {
-            assert_eq!(parse_error(&format!("C{code}\0M{text}\0\0").into()).cause, cause, "{text}");
+            assert_eq!(
+                parse_error(&format!("C{code}\0M{text}\0\0").into()).cause,
+                cause,
+                "{text}"
+            );
         }
     }
 
@@ -501,17 +657,28 @@ mod tests {
         let mut startup = Startup::new("caller");
         startup.set("database", b"K\xf6ln");
         startup.set("application_name", b"B\xfcro");
-        let account = Account { user: "app", password: b"secret", database: Some("other"), caller: "etl" };
+        let account = Account {
+            user: "app",
+            password: b"secret",
+            database: Some("other"),
+            caller: "etl",
+        };
         let startup = apply_account(startup, account);
         assert_eq!(startup.get_bytes("database").unwrap(), b"K\xf6ln");
-        assert_eq!(startup.get_bytes("application_name").unwrap(), b"B\xfcro (etl)");
+        assert_eq!(
+            startup.get_bytes("application_name").unwrap(),
+            b"B\xfcro (etl)"
+        );
     }
 
     #[test]
     fn long_application_name_is_truncated_to_keep_the_caller() {
         for (character, count, kept) in [("a", 57, 57), ("a", 63, 57), ("\u{f6}", 20, 7)] {
             let formatted = format_application_name(character.repeat(count).as_bytes(), "etl");
-            assert_eq!(String::from_utf8(formatted).unwrap(), character.repeat(kept) + " (etl)");
+            assert_eq!(
+                String::from_utf8(formatted).unwrap(),
+                character.repeat(kept) + " (etl)"
+            );
         }
         let caller = "c".repeat(62);
         assert_eq!(format_application_name(b"psql", &caller), caller.as_bytes());

@@ -39,7 +39,9 @@ pub async fn read_first_packet(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<FirstPacket, ClientLoginError> {
     let length = stream.read_u32().await?;
-    let valid_length = usize::try_from(length).ok().filter(|length| (8..=MAX_PACKET_LEN).contains(length));
+    let valid_length = usize::try_from(length)
+        .ok()
+        .filter(|length| (8..=MAX_PACKET_LEN).contains(length));
     let mut packet = vec![0; valid_length.ok_or(StartupError::NotPostgres)?];
     let (head, body) = packet.split_at_mut(4);
     head.copy_from_slice(&length.to_be_bytes());
@@ -56,10 +58,19 @@ pub async fn read_first_packet(
 pub async fn request_password(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<Option<String>, ClientLoginError> {
-    stream.write_all(&message::encode(b'R', &[&AUTH_CLEARTEXT_PASSWORD.to_be_bytes()])).await?;
+    stream
+        .write_all(&message::encode(
+            b'R',
+            &[&AUTH_CLEARTEXT_PASSWORD.to_be_bytes()],
+        ))
+        .await?;
     stream.flush().await?;
-    let Some(body) = read_password_message(stream).await? else { return Ok(None) };
-    let password = body.strip_suffix(&[0]).ok_or(ClientLoginError::ExpectedPassword)?;
+    let Some(body) = read_password_message(stream).await? else {
+        return Ok(None);
+    };
+    let password = body
+        .strip_suffix(&[0])
+        .ok_or(ClientLoginError::ExpectedPassword)?;
     Ok(Some(String::from_utf8_lossy(password).into_owned()))
 }
 

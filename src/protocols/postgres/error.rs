@@ -18,13 +18,21 @@ pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
 
 /// Encodes `admin_shutdown`, after which connection pools discard the connection.
 pub(super) fn encode_shutdown_error(message: &str) -> Bytes {
-    encode_fatal("57P01", &Rejection::new(RejectionKind::Unavailable, message))
+    encode_fatal(
+        "57P01",
+        &Rejection::new(RejectionKind::Unavailable, message),
+    )
 }
 
 fn encode_fatal(sqlstate: &str, rejection: &Rejection) -> Bytes {
     let text = rejection.full_message(MAX_MESSAGE_LEN);
     // `V` is the severity that is never localized.
-    let fields = [(b'S', "FATAL"), (b'V', "FATAL"), (b'C', sqlstate), (b'M', text.as_str())];
+    let fields = [
+        (b'S', "FATAL"),
+        (b'V', "FATAL"),
+        (b'C', sqlstate),
+        (b'M', text.as_str()),
+    ];
     let mut body = Vec::new();
     for (field_type, text) in fields {
         body.push(field_type);

@@ -25,7 +25,8 @@ use crate::{
     frontend::{
         AUTHENTICATION_TIMEOUT, AgentSession, AuthorizedCaller, ClientConnection, ClientCredential,
         Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT,
-        ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully, send_rejection, timeout_rejection,
+        ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully, send_rejection,
+        timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, DynStream, ProxyStream},
@@ -74,12 +75,17 @@ impl Frontend for PostgresFrontend {
             ClientConnection::Tcp(socket) => negotiate_tls(socket, gateway).await?,
             ClientConnection::Tls(stream) => Some(*stream),
         };
-        let Some(mut stream) = stream else { return Ok(None) };
+        let Some(mut stream) = stream else {
+            return Ok(None);
+        };
         let request = timeout(AUTHENTICATION_TIMEOUT, authenticate(&mut stream, gateway)).await;
         match request.unwrap_or_else(|_| Err(timeout_rejection(gateway))) {
             Ok(Some(ClientRequest::Session(caller, startup))) => {
                 let session = start_session(&mut stream, &*caller, &startup).await;
-                return Ok(session.map(|session| Established { session, client: ProxyStream::new(stream) }));
+                return Ok(session.map(|session| Established {
+                    session,
+                    client: ProxyStream::new(stream),
+                }));
             }
             Ok(Some(ClientRequest::Cancel(packet))) => {
                 forward_cancel(packet, gateway).await;
@@ -113,7 +119,11 @@ impl Frontend for PostgresFrontend {
         Ok(None)
     }
 
-    async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+    async fn prepare_rejection(
+        &self,
+        mut client: &mut DynStream,
+        rejection: &Rejection,
+    ) -> Option<Bytes> {
         for _ in 0..MAX_STARTUP_PACKETS {
             match read_first_packet(&mut client).await.ok()? {
                 FirstPacket::Startup(_) => return Some(encode_rejection(rejection)),
@@ -131,8 +141,11 @@ impl Frontend for PostgresFrontend {
 
 impl TokenProof for ScramExchange {
     fn verify(&self, token_hash: &[u8; 32], verifier: &str) -> bool {
-        let verifier = ScramVerifier::parse(verifier).filter(|verifier| verifier.matches_token(token_hash));
-        let Some(message) = verifier.and_then(|verifier| self.proof.verify(&verifier)) else { return false };
+        let verifier =
+            ScramVerifier::parse(verifier).filter(|verifier| verifier.matches_token(token_hash));
+        let Some(message) = verifier.and_then(|verifier| self.proof.verify(&verifier)) else {
+            return false;
+        };
         self.server_final.get_or_init(|| message);
         true
     }
@@ -185,7 +198,10 @@ async fn reject_over_tls(client: &mut DynStream, error: &[u8]) -> Option<()> {
         .with_single_cert(vec![identity.cert.der().clone()], key.into())
         .ok()?;
     client.write_all(b"S").await.ok()?;
-    let mut stream = TlsAcceptor::from(Arc::new(config)).accept(client).await.ok()?;
+    let mut stream = TlsAcceptor::from(Arc::new(config))
+        .accept(client)
+        .await
+        .ok()?;
     read_first_packet(&mut stream).await.ok()?;
     stream.write_all(error).await.ok()?;
     stream.shutdown().await.ok()
@@ -219,22 +235,51 @@ async fn authenticate(
         FirstPacket::SslRequest | FirstPacket::GssEncRequest => return Ok(None),
     };
     let user = startup.get("user").unwrap_or_default();
-    let hint = ResourceHint { user, host: "", database: startup.get("database").unwrap_or_default() };
-    let scram_user = user.strip_prefix(SCRAM_USER_PREFIX).and_then(|name| name.split('@').next());
+    let hint = ResourceHint {
+        user,
+        host: "",
+        database: startup.get("database").unwrap_or_default(),
+    };
+    let scram_user = user
+        .strip_prefix(SCRAM_USER_PREFIX)
+        .and_then(|name| name.split('@').next());
     let caller = if let Some(name) = scram_user {
-        let binding = stream.local_certificate().and_then(|certificate| channel_binding(certificate));
-        let Some(proof) = request_scram_proof(stream, binding.as_deref()).await.map_err(reject)? else {
+        let binding = stream
+            .local_certificate()
+            .and_then(|certificate| channel_binding(certificate));
+        let Some(proof) = request_scram_proof(stream, binding.as_deref())
+            .await
+            .map_err(reject)?
+        else {
             return Ok(None);
         };
-        let exchange = ScramExchange { proof, server_final: OnceLock::new() };
-        let caller =
-            gateway.authenticate(ClientCredential::Proof { caller: name, proof: &exchange }, hint).await?;
+        let exchange = ScramExchange {
+            proof,
+            server_final: OnceLock::new(),
+        };
+        let caller = gateway
+            .authenticate(
+                ClientCredential::Proof {
+                    caller: name,
+                    proof: &exchange,
+                },
+                hint,
+            )
+            .await?;
         let server_final = exchange.server_final.into_inner().unwrap_or_default();
-        stream.write_all(&server_final).await.map_err(ClientLoginError::from).map_err(reject)?;
+        stream
+            .write_all(&server_final)
+            .await
+            .map_err(ClientLoginError::from)
+            .map_err(reject)?;
         caller
     } else {
-        let Some(token) = request_password(stream).await.map_err(reject)? else { return Ok(None) };
-        gateway.authenticate(ClientCredential::Token(&token), hint).await?
+        let Some(token) = request_password(stream).await.map_err(reject)? else {
+            return Ok(None);
+        };
+        gateway
+            .authenticate(ClientCredential::Token(&token), hint)
+            .await?
     };
     if caller.is_routed_by_database() {
         startup.set("database", "");
@@ -278,7 +323,9 @@ async fn open_session(
         while response.len() < MAX_RESPONSE_LEN
             && StartupStatus::parse(&response) == StartupStatus::Incomplete
         {
-            let Some(chunk) = session.stream().recv_bytes().await? else { break };
+            let Some(chunk) = session.stream().recv_bytes().await? else {
+                break;
+            };
             response.extend_from_slice(&chunk);
         }
         Ok::<_, std::io::Error>(())
@@ -291,7 +338,9 @@ async fn open_session(
 
 async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {
     // The key follows the packet's length and request code.
-    gateway.forward_cancel(packet.get(8..).unwrap_or_default(), packet.clone()).await;
+    gateway
+        .forward_cancel(packet.get(8..).unwrap_or_default(), packet.clone())
+        .await;
 }
 
 /// Counts a protocol violation and returns its rejection.

@@ -7,12 +7,19 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Reads exactly one message and returns its type and body. Fails if the body exceeds `max_len` bytes.
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max_len: usize) -> io::Result<(u8, Bytes)> {
+pub(super) async fn read(
+    stream: &mut (impl AsyncRead + Unpin),
+    max_len: usize,
+) -> io::Result<(u8, Bytes)> {
     let message_type = stream.read_u8().await?;
     let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
     let length = length.checked_sub(4).filter(|length| *length <= max_len);
-    let length = length
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid message length during login"))?;
+    let length = length.ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "invalid message length during login",
+        )
+    })?;
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     Ok((message_type, body.into()))
@@ -24,7 +31,9 @@ pub(super) fn encode(message_type: u8, parts: &[&[u8]]) -> Bytes {
     let mut message = BytesMut::with_capacity(length + 5);
     message.put_u8(message_type);
     message.put_u32(u32::try_from(length + 4).unwrap_or(u32::MAX));
-    parts.iter().for_each(|part| message.extend_from_slice(part));
+    parts
+        .iter()
+        .for_each(|part| message.extend_from_slice(part));
     message.freeze()
 }
 
@@ -32,5 +41,7 @@ pub(super) fn encode(message_type: u8, parts: &[&[u8]]) -> Bytes {
 pub(super) fn error_field(error: &[u8], field_type: u8) -> String {
     let mut fields = error.split(|byte| *byte == 0);
     let found = fields.find_map(|field| field.strip_prefix(&[field_type]));
-    found.map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
+    found
+        .map(|text| String::from_utf8_lossy(text).into_owned())
+        .unwrap_or_default()
 }

@@ -45,7 +45,13 @@ impl ScramVerifier {
     /// Derives the verifier of a token, which takes about a millisecond.
     pub fn from_token(token: &str) -> Self {
         let mut salted = [0; 32];
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, SALT, token.as_bytes(), &mut salted);
+        pbkdf2::derive(
+            pbkdf2::PBKDF2_HMAC_SHA256,
+            ITERATIONS,
+            SALT,
+            token.as_bytes(),
+            &mut salted,
+        );
         let stored_key = sha256(&hmac_sha256(&salted, b"Client Key"));
         Self {
             token_hash: sha256(token.as_bytes()),
@@ -67,7 +73,11 @@ impl ScramVerifier {
         let bytes = BASE64_STANDARD.decode(text).ok()?;
         let (token_hash, rest) = bytes.split_first_chunk()?;
         let (stored, server) = rest.split_first_chunk()?;
-        Some(Self { token_hash: *token_hash, stored_key: *stored, server_key: server.try_into().ok()? })
+        Some(Self {
+            token_hash: *token_hash,
+            stored_key: *stored,
+            server_key: server.try_into().ok()?,
+        })
     }
 }
 
@@ -76,11 +86,18 @@ impl ScramProof {
     /// with another token.
     pub fn verify(&self, verifier: &ScramVerifier) -> Option<Bytes> {
         let mut key = hmac_sha256(&verifier.stored_key, self.auth_message.as_bytes());
-        key.iter_mut().zip(self.proof).for_each(|(byte, proof)| *byte ^= proof);
+        key.iter_mut()
+            .zip(self.proof)
+            .for_each(|(byte, proof)| *byte ^= proof);
         constant_time::verify_slices_are_equal(&sha256(&key), &verifier.stored_key).ok()?;
-        let server_signature =
-            BASE64_STANDARD.encode(hmac_sha256(&verifier.server_key, self.auth_message.as_bytes()));
-        Some(message::encode(b'R', &[&12_u32.to_be_bytes(), b"v=", server_signature.as_bytes()]))
+        let server_signature = BASE64_STANDARD.encode(hmac_sha256(
+            &verifier.server_key,
+            self.auth_message.as_bytes(),
+        ));
+        Some(message::encode(
+            b'R',
+            &[&12_u32.to_be_bytes(), b"v=", server_signature.as_bytes()],
+        ))
     }
 }
 
@@ -96,12 +113,21 @@ pub async fn request_scram_proof(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     channel_binding: Option<&[u8]>,
 ) -> Result<Option<ScramProof>, ClientLoginError> {
-    let plus_offer = if channel_binding.is_some() { [MECHANISM_PLUS, "\0"].concat() } else { String::new() };
+    let plus_offer = if channel_binding.is_some() {
+        [MECHANISM_PLUS, "\0"].concat()
+    } else {
+        String::new()
+    };
     send_auth_message(stream, 10, &format!("{plus_offer}{MECHANISM}\0\0")).await?;
-    let Some(client_first) = read_password_message(stream).await? else { return Ok(None) };
-    let ClientFirstMessage { header, bare, nonce } =
-        ClientFirstMessage::parse(&client_first, channel_binding.is_some())
-            .ok_or(ClientLoginError::ExpectedScram)?;
+    let Some(client_first) = read_password_message(stream).await? else {
+        return Ok(None);
+    };
+    let ClientFirstMessage {
+        header,
+        bare,
+        nonce,
+    } = ClientFirstMessage::parse(&client_first, channel_binding.is_some())
+        .ok_or(ClientLoginError::ExpectedScram)?;
 
     let mut server_nonce = [0; 18];
     rand::fill(&mut server_nonce).map_err(|_| ClientLoginError::ExpectedScram)?;
@@ -109,18 +135,39 @@ pub async fn request_scram_proof(
     let server_first = format!("{nonce},s={},i={ITERATIONS}", BASE64_STANDARD.encode(SALT));
     send_auth_message(stream, 11, &server_first).await?;
 
-    let Some(client_final) = read_password_message(stream).await? else { return Ok(None) };
-    let client_final = std::str::from_utf8(&client_final).map_err(|_| ClientLoginError::ExpectedScram)?;
-    let (client_final, proof) = client_final.rsplit_once(",p=").ok_or(ClientLoginError::ExpectedScram)?;
-    let (binding, rest) = client_final.split_once(',').ok_or(ClientLoginError::ExpectedScram)?;
-    let proof = BASE64_STANDARD.decode(proof).ok().and_then(|proof| proof.try_into().ok());
-    let proof = proof.filter(|_| rest == nonce).ok_or(ClientLoginError::ExpectedScram)?;
-    let binding_data =
-        channel_binding.filter(|_| header.starts_with(GS2_TLS_SERVER_END_POINT)).unwrap_or_default();
-    if binding != format!("c={}", BASE64_STANDARD.encode([header.as_bytes(), binding_data].concat())) {
+    let Some(client_final) = read_password_message(stream).await? else {
+        return Ok(None);
+    };
+    let client_final =
+        std::str::from_utf8(&client_final).map_err(|_| ClientLoginError::ExpectedScram)?;
+    let (client_final, proof) = client_final
+        .rsplit_once(",p=")
+        .ok_or(ClientLoginError::ExpectedScram)?;
+    let (binding, rest) = client_final
+        .split_once(',')
+        .ok_or(ClientLoginError::ExpectedScram)?;
+    let proof = BASE64_STANDARD
+        .decode(proof)
+        .ok()
+        .and_then(|proof| proof.try_into().ok());
+    let proof = proof
+        .filter(|_| rest == nonce)
+        .ok_or(ClientLoginError::ExpectedScram)?;
+    let binding_data = channel_binding
+        .filter(|_| header.starts_with(GS2_TLS_SERVER_END_POINT))
+        .unwrap_or_default();
+    if binding
+        != format!(
+            "c={}",
+            BASE64_STANDARD.encode([header.as_bytes(), binding_data].concat())
+        )
+    {
         return Err(ClientLoginError::ChannelBindingMismatch);
     }
-    Ok(Some(ScramProof { auth_message: format!("{bare},{server_first},{client_final}"), proof }))
+    Ok(Some(ScramProof {
+        auth_message: format!("{bare},{server_first},{client_final}"),
+        proof,
+    }))
 }
 
 /// A parsed `client-first-message` (RFC 5802, section 7).
@@ -147,7 +194,11 @@ impl<'a> ClientFirstMessage<'a> {
             _ => return None,
         };
         let nonce = bare.split(',').nth(1)?.strip_prefix("r=")?;
-        (mechanism == expected_mechanism.as_bytes()).then_some(Self { header, bare, nonce })
+        (mechanism == expected_mechanism.as_bytes()).then_some(Self {
+            header,
+            bare,
+            nonce,
+        })
     }
 }
 
@@ -156,7 +207,12 @@ async fn send_auth_message(
     auth_code: u32,
     text: &str,
 ) -> Result<(), ClientLoginError> {
-    stream.write_all(&message::encode(b'R', &[&auth_code.to_be_bytes(), text.as_bytes()])).await?;
+    stream
+        .write_all(&message::encode(
+            b'R',
+            &[&auth_code.to_be_bytes(), text.as_bytes()],
+        ))
+        .await?;
     Ok(stream.flush().await?)
 }
 
@@ -194,7 +250,10 @@ mod tests {
             client_io.write_all(&first).await.unwrap();
             let (_, answer) = message::read(&mut client_io, 200).await.ok()?;
             scram.update(&answer[4..]).unwrap();
-            client_io.write_all(&message::encode(b'p', &[scram.message()])).await.unwrap();
+            client_io
+                .write_all(&message::encode(b'p', &[scram.message()]))
+                .await
+                .unwrap();
             Some(scram)
         };
         let server = async {
@@ -208,9 +267,13 @@ mod tests {
 
     #[tokio::test]
     async fn proof_matches_only_its_token_and_server_signature_verifies() {
-        let verifier = ScramVerifier::parse(&ScramVerifier::from_token("wrn_a").to_base64()).unwrap();
+        let verifier =
+            ScramVerifier::parse(&ScramVerifier::from_token("wrn_a").to_base64()).unwrap();
         let bound = ChannelBinding::tls_server_end_point(CHANNEL_BINDING.to_vec());
-        for (mechanism, binding) in [(MECHANISM_PLUS, bound), (MECHANISM, ChannelBinding::unsupported())] {
+        for (mechanism, binding) in [
+            (MECHANISM_PLUS, bound),
+            (MECHANISM, ChannelBinding::unsupported()),
+        ] {
             let (proof, mut client) = run_exchange(mechanism, binding).await.unwrap();
             assert!(proof.verify(&ScramVerifier::from_token("wrn_b")).is_none());
             let answer = proof.verify(&verifier).unwrap();
@@ -226,6 +289,9 @@ mod tests {
             Err(ClientLoginError::ChannelBindingMismatch)
         ));
         let downgraded = ChannelBinding::unrequested();
-        assert!(matches!(run_exchange(MECHANISM, downgraded).await, Err(ClientLoginError::ExpectedScram)));
+        assert!(matches!(
+            run_exchange(MECHANISM, downgraded).await,
+            Err(ClientLoginError::ExpectedScram)
+        ));
     }
 }

@@ -63,7 +63,9 @@ impl FirstPacket {
             CANCEL_REQUEST_CODE if (8..=260).contains(&rest.len()) => {
                 Ok(Self::CancelRequest(Bytes::copy_from_slice(packet)))
             }
-            SSL_REQUEST_CODE | GSSENC_REQUEST_CODE | CANCEL_REQUEST_CODE => Err(StartupError::Malformed),
+            SSL_REQUEST_CODE | GSSENC_REQUEST_CODE | CANCEL_REQUEST_CODE => {
+                Err(StartupError::Malformed)
+            }
             version if version >> 16 == 3 => Startup::parse(version, rest).map(Self::Startup),
             version if version >> 16 < 100 => Err(StartupError::Version(version)),
             _ => Err(StartupError::NotPostgres),
@@ -73,7 +75,9 @@ impl FirstPacket {
 
 impl Startup {
     fn parse(version: u32, rest: &[u8]) -> Result<Self, StartupError> {
-        let rest = rest.strip_suffix(&[0, 0]).or_else(|| (rest == [0]).then_some(&[][..]));
+        let rest = rest
+            .strip_suffix(&[0, 0])
+            .or_else(|| (rest == [0]).then_some(&[][..]));
         let rest = rest.ok_or(StartupError::Malformed)?;
         let mut parameters = Vec::new();
         let mut fields = rest.split(|byte| *byte == 0);
@@ -89,12 +93,18 @@ impl Startup {
         if fields.next().is_some() {
             return Err(StartupError::Malformed);
         }
-        Ok(Self { version, parameters })
+        Ok(Self {
+            version,
+            parameters,
+        })
     }
 
     /// Creates a protocol 3.0 message whose only parameter is `user`.
     pub fn new(user: &str) -> Self {
-        let mut startup = Self { version: 3 << 16, parameters: Vec::new() };
+        let mut startup = Self {
+            version: 3 << 16,
+            parameters: Vec::new(),
+        };
         startup.set("user", user);
         startup
     }
@@ -106,23 +116,37 @@ impl Startup {
 
     /// Returns a parameter's value in the client's encoding, or `None` if it is absent.
     pub(super) fn get_bytes(&self, name: &str) -> Option<&[u8]> {
-        let (_, value) = self.parameters.iter().find(|(existing, _)| existing == name.as_bytes())?;
+        let (_, value) = self
+            .parameters
+            .iter()
+            .find(|(existing, _)| existing == name.as_bytes())?;
         Some(value)
     }
 
     /// Sets a parameter. `value` is truncated at its first NUL byte.
     pub fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
-        let value = value.as_ref().split(|byte| *byte == 0).next().unwrap_or_default();
+        let value = value
+            .as_ref()
+            .split(|byte| *byte == 0)
+            .next()
+            .unwrap_or_default();
         let value = Bytes::copy_from_slice(value);
-        match self.parameters.iter_mut().find(|(existing, _)| existing == name.as_bytes()) {
+        match self
+            .parameters
+            .iter_mut()
+            .find(|(existing, _)| existing == name.as_bytes())
+        {
             Some((_, existing)) => *existing = value,
-            None => self.parameters.push((Bytes::copy_from_slice(name.as_bytes()), value)),
+            None => self
+                .parameters
+                .push((Bytes::copy_from_slice(name.as_bytes()), value)),
         }
     }
 
     /// Returns whether the client requests a replication connection.
     pub fn is_replication(&self) -> bool {
-        self.get("replication").is_some_and(|value| !matches!(value, "" | "false" | "off" | "no" | "0"))
+        self.get("replication")
+            .is_some_and(|value| !matches!(value, "" | "false" | "off" | "no" | "0"))
     }
 
     /// Encodes the complete packet.

@@ -40,20 +40,27 @@ impl AwsChunkedDecoder {
     pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Bytes>, &'static str> {
         loop {
             if let DecoderState::Data(remaining) = self.state {
-                let count = input.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+                let count = input
+                    .len()
+                    .min(usize::try_from(remaining).unwrap_or(usize::MAX));
                 if count == 0 {
                     return Ok(None);
                 }
                 let remaining = remaining - count as u64;
-                self.state =
-                    if remaining == 0 { DecoderState::AfterData } else { DecoderState::Data(remaining) };
+                self.state = if remaining == 0 {
+                    DecoderState::AfterData
+                } else {
+                    DecoderState::Data(remaining)
+                };
                 return Ok(Some(input.split_to(count).freeze()));
             }
             if self.state == DecoderState::Done {
                 input.clear();
                 return Ok(None);
             }
-            let Some(line) = take_line(input)? else { return Ok(None) };
+            let Some(line) = take_line(input)? else {
+                return Ok(None);
+            };
             self.state = match self.state {
                 DecoderState::Size => {
                     let size = line.split(';').next().unwrap_or_default().trim();
@@ -70,7 +77,8 @@ impl AwsChunkedDecoder {
                     if self.trailers.len() == MAX_TRAILERS {
                         return Err("too many trailers");
                     }
-                    self.trailers.push((name.trim().to_ascii_lowercase(), value.trim().to_owned()));
+                    self.trailers
+                        .push((name.trim().to_ascii_lowercase(), value.trim().to_owned()));
                     state
                 }
             };
@@ -84,8 +92,16 @@ impl AwsChunkedDecoder {
 }
 
 fn take_line(input: &mut BytesMut) -> Result<Option<String>, &'static str> {
-    let Some(end) = input.iter().take(MAX_LINE_LEN).position(|byte| *byte == b'\n') else {
-        return if input.len() < MAX_LINE_LEN { Ok(None) } else { Err("chunk header is too long") };
+    let Some(end) = input
+        .iter()
+        .take(MAX_LINE_LEN)
+        .position(|byte| *byte == b'\n')
+    else {
+        return if input.len() < MAX_LINE_LEN {
+            Ok(None)
+        } else {
+            Err("chunk header is too long")
+        };
     };
     let line = input.split_to(end);
     input.advance(1);
@@ -117,13 +133,19 @@ mod tests {
 
     #[test]
     fn decoding_is_independent_of_read_size() {
-        let unsigned = &b"5\r\nhello\r\n6\r\n\r\n0\r\n!\r\n0\r\nx-amz-checksum-crc32:abc=\r\n\r\n"[..];
+        let unsigned =
+            &b"5\r\nhello\r\n6\r\n\r\n0\r\n!\r\n0\r\nx-amz-checksum-crc32:abc=\r\n\r\n"[..];
         let signed = b"5;chunk-signature=ad80\r\nhello\r\n6;chunk-signature=b\r\n\r\n0\r\n!\r\n0;chunk-signature=c\r\nX-Amz-Checksum-CRC32: abc=\n\r\n";
-        for (body, size) in [1, 2, 3, 7, 1000].into_iter().flat_map(|size| [(unsigned, size), (signed, size)])
+        for (body, size) in [1, 2, 3, 7, 1000]
+            .into_iter()
+            .flat_map(|size| [(unsigned, size), (signed, size)])
         {
             let (content, trailers, is_complete) = decode_in_pieces(body, size).unwrap();
             assert_eq!(content, b"hello\r\n0\r\n!");
-            assert_eq!(trailers, [("x-amz-checksum-crc32".to_owned(), "abc=".to_owned())]);
+            assert_eq!(
+                trailers,
+                [("x-amz-checksum-crc32".to_owned(), "abc=".to_owned())]
+            );
             assert!(is_complete);
         }
     }
@@ -134,9 +156,14 @@ mod tests {
             !decode_in_pieces(b"5\r\nhel", 9).unwrap().2
                 && !decode_in_pieces(b"5\r\nhello\r\n", 9).unwrap().2
         );
-        for wrong in
-            [&b"x\r\n"[..], b"-1\r\n", b"2\r\nhello\r\n", b"0\r\nno header\r\n", &[b'1'; 2000], b"\xff\r\n"]
-        {
+        for wrong in [
+            &b"x\r\n"[..],
+            b"-1\r\n",
+            b"2\r\nhello\r\n",
+            b"0\r\nno header\r\n",
+            &[b'1'; 2000],
+            b"\xff\r\n",
+        ] {
             assert!(decode_in_pieces(wrong, 4096).is_err(), "{wrong:?}");
         }
     }

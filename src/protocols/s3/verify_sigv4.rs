@@ -32,7 +32,11 @@ const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 const CONTENT_SHA256: HeaderName = HeaderName::from_static("x-amz-content-sha256");
 
 /// The bytes that are percent-encoded: all except the unreserved characters (RFC 3986, section 2.3).
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
 /// A request's parsed signature, which has not been verified.
@@ -77,7 +81,9 @@ impl SignatureError {
         match self {
             Self::ClockSkew(_) => "clock_skew",
             Self::Expired(_) => "url_expired",
-            Self::Version2 | Self::Malformed(_) | Self::NotSigned(_) | Self::Mismatch => "bad_signature",
+            Self::Version2 | Self::Malformed(_) | Self::NotSigned(_) | Self::Mismatch => {
+                "bad_signature"
+            }
         }
     }
 }
@@ -90,20 +96,34 @@ impl Signature {
     /// Fails if the signature is malformed or not SigV4.
     pub fn parse(uri: &Uri, headers: &HeaderMap) -> Result<Self, SignatureError> {
         let malformed = SignatureError::Malformed;
-        let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let authorization = headers
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok());
         let found = match authorization.filter(|value| value.starts_with("AWS")) {
             Some(value) => {
                 let Some(fields) = value.strip_prefix(ALGORITHM) else {
                     return Err(unsupported_algorithm(value));
                 };
                 let field = |name: &str| {
-                    let all = fields.split(',').filter_map(|field| field.trim().split_once('='));
-                    all.into_iter().find(|(found, _)| *found == name).map(|(_, value)| value.to_owned())
+                    let all = fields
+                        .split(',')
+                        .filter_map(|field| field.trim().split_once('='));
+                    all.into_iter()
+                        .find(|(found, _)| *found == name)
+                        .map(|(_, value)| value.to_owned())
                 };
-                let date = headers.get("x-amz-date").and_then(|date| date.to_str().ok());
+                let date = headers
+                    .get("x-amz-date")
+                    .and_then(|date| date.to_str().ok());
                 let [credential, headers, signature_hex] =
                     ["Credential", "SignedHeaders", "Signature"].map(field);
-                (credential, headers, signature_hex, date.map(str::to_owned), None)
+                (
+                    credential,
+                    headers,
+                    signature_hex,
+                    date.map(str::to_owned),
+                    None,
+                )
             }
             None => {
                 let field = |name: &str| {
@@ -116,17 +136,24 @@ impl Signature {
                 }
                 let expires = field("X-Amz-Expires").and_then(|expires| expires.parse().ok());
                 let expires = expires.filter(|expires| *expires <= MAX_EXPIRES_S);
-                let expires =
-                    expires.ok_or(malformed("X-Amz-Expires must be at most 604800 seconds (7 days)"))?;
-                let [credential, headers, signature_hex, time] =
-                    ["X-Amz-Credential", "X-Amz-SignedHeaders", "X-Amz-Signature", "X-Amz-Date"].map(field);
+                let expires = expires.ok_or(malformed(
+                    "X-Amz-Expires must be at most 604800 seconds (7 days)",
+                ))?;
+                let [credential, headers, signature_hex, time] = [
+                    "X-Amz-Credential",
+                    "X-Amz-SignedHeaders",
+                    "X-Amz-Signature",
+                    "X-Amz-Date",
+                ]
+                .map(field);
                 (credential, headers, signature_hex, time, Some(expires))
             }
         };
         let (credential, headers, signature_hex, time, expires_s) = found;
         let credential = credential.ok_or(malformed("missing Credential"))?;
-        let (access_key, scope) =
-            credential.split_once('/').ok_or(malformed("missing scope in Credential"))?;
+        let (access_key, scope) = credential
+            .split_once('/')
+            .ok_or(malformed("missing scope in Credential"))?;
         let headers = headers.ok_or(malformed("missing SignedHeaders"))?;
         if headers.split(';').count() > MAX_FIELDS || query_parameters(uri).count() > MAX_FIELDS {
             return Err(malformed("too many signed headers or query parameters"));
@@ -140,7 +167,9 @@ impl Signature {
             return Err(malformed("duplicate header in SignedHeaders"));
         }
         if scope.split('/').count() != SCOPE_PARTS {
-            return Err(malformed("Credential must end with DATE/REGION/SERVICE/aws4_request"));
+            return Err(malformed(
+                "Credential must end with DATE/REGION/SERVICE/aws4_request",
+            ));
         }
         Ok(Self {
             access_key: access_key.to_owned(),
@@ -170,15 +199,22 @@ impl Signature {
         let digest = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));
         let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.time, self.scope);
         let first = format!("AWS4{secret_key}").into_bytes();
-        let key = self.scope.split('/').fold(first, |key, part| hmac_sha256(&key, part));
+        let key = self
+            .scope
+            .split('/')
+            .fold(first, |key, part| hmac_sha256(&key, part));
         let expected = hex::encode(hmac_sha256(&key, &text));
         constant_time::verify_slices_are_equal(expected.as_bytes(), self.signature_hex.as_bytes())
             .map_err(|_| SignatureError::Mismatch)?;
         // These headers can change what the request does, for example by making it copy another file.
         let is_unsigned = |name: &&HeaderName| {
-            name.as_str().starts_with("x-amz-") && !self.headers.iter().any(|signed| signed == name.as_str())
+            name.as_str().starts_with("x-amz-")
+                && !self.headers.iter().any(|signed| signed == name.as_str())
         };
-        if let Some(name) = headers.keys().find(|name| **name != CONTENT_SHA256 && is_unsigned(name)) {
+        if let Some(name) = headers
+            .keys()
+            .find(|name| **name != CONTENT_SHA256 && is_unsigned(name))
+        {
             return Err(SignatureError::NotSigned(name.clone()));
         }
         self.verify_time(now)
@@ -186,7 +222,10 @@ impl Signature {
 
     fn verify_time(&self, now: SystemTime) -> Result<(), SignatureError> {
         let time = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.time);
-        let time = time.ok().and_then(|time| time.to_zoned(TimeZone::UTC).ok()).map(|time| time.timestamp());
+        let time = time
+            .ok()
+            .and_then(|time| time.to_zoned(TimeZone::UTC).ok())
+            .map(|time| time.timestamp());
         let time = time.filter(|_| self.scope.get(..8) == self.time.get(..8));
         let time = time.ok_or(SignatureError::Malformed(
             "X-Amz-Date is invalid or does not match the date in Credential",
@@ -195,7 +234,9 @@ impl Signature {
         let age_s = now.as_second().saturating_sub(time.as_second());
         let skew_s = MAX_CLOCK_SKEW.as_secs() as i64;
         match self.expires_s {
-            Some(expires_s) if age_s >= expires_s as i64 => Err(SignatureError::Expired(self.time.clone())),
+            Some(expires_s) if age_s >= expires_s as i64 => {
+                Err(SignatureError::Expired(self.time.clone()))
+            }
             None if age_s > skew_s => Err(SignatureError::ClockSkew(self.time.clone())),
             _ if age_s < -skew_s => Err(SignatureError::ClockSkew(self.time.clone())),
             _ => Ok(()),
@@ -203,19 +244,40 @@ impl Signature {
     }
 
     /// Returns the canonical request.
-    fn canonical_request(&self, method: &Method, uri: &Uri, headers: &HeaderMap, host: &str) -> String {
+    fn canonical_request(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        host: &str,
+    ) -> String {
         let path = canonical_encode(uri.path(), ESCAPED_IN_PATH);
         let query = query_parameters(uri).filter(|(name, _)| *name != "X-Amz-Signature");
         let mut query: Vec<_> = query
-            .map(|pair| (canonical_encode(pair.0, ESCAPED), canonical_encode(pair.1, ESCAPED)))
+            .map(|pair| {
+                (
+                    canonical_encode(pair.0, ESCAPED),
+                    canonical_encode(pair.1, ESCAPED),
+                )
+            })
             .collect();
         query.sort();
-        let query: Vec<_> = query.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let line = |name: &String| format!("{name}:{}\n", canonical_header_value(headers, name, host));
+        let query: Vec<_> = query
+            .into_iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let line =
+            |name: &String| format!("{name}:{}\n", canonical_header_value(headers, name, host));
         let lines: String = self.headers.iter().map(line).collect();
-        let content =
-            headers.get(CONTENT_SHA256).and_then(|content| content.to_str().ok()).unwrap_or(UNSIGNED_PAYLOAD);
-        format!("{method}\n{path}\n{}\n{lines}\n{}\n{content}", query.join("&"), self.headers.join(";"))
+        let content = headers
+            .get(CONTENT_SHA256)
+            .and_then(|content| content.to_str().ok())
+            .unwrap_or(UNSIGNED_PAYLOAD);
+        format!(
+            "{method}\n{path}\n{}\n{lines}\n{}\n{content}",
+            query.join("&"),
+            self.headers.join(";")
+        )
     }
 }
 
@@ -241,14 +303,24 @@ fn canonical_header_value(headers: &HeaderMap, name: &str, host: &str) -> String
     if name == "host" {
         return host.to_owned();
     }
-    let values = headers.get_all(name).into_iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let values =
-        values.map(|value| value.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "));
+    let values = headers
+        .get_all(name)
+        .into_iter()
+        .map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let values = values.map(|value| {
+        value
+            .split(' ')
+            .filter(|word| !word.is_empty())
+            .collect::<Vec<_>>()
+            .join(" ")
+    });
     values.collect::<Vec<_>>().join(",")
 }
 
 fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
+        .as_ref()
+        .to_vec()
 }
 
 #[cfg(test)]
@@ -268,7 +340,9 @@ mod tests {
         secret: &str,
         now: &str,
     ) -> Result<String, SignatureError> {
-        let Ok((head, ())) = request.body(()).map(Request::into_parts) else { panic!("invalid request") };
+        let Ok((head, ())) = request.body(()).map(Request::into_parts) else {
+            panic!("invalid request")
+        };
         assert!(super::super::is_signed(&head.uri, &head.headers));
         let signature = Signature::parse(&head.uri, &head.headers)?;
         signature.verify(
@@ -298,29 +372,48 @@ mod tests {
         };
         let within_skew = "2013-05-24T00:14:00Z";
         let beyond_skew = "2013-05-24T00:16:00Z";
-        assert_eq!(check(get("bytes=0-9"), SECRET, within_skew).as_deref(), Ok("AKIAIOSFODNN7EXAMPLE"));
-        assert_eq!(check(get("bytes=0-99"), SECRET, within_skew), Err(SignatureError::Mismatch));
-        assert_eq!(check(get("bytes=0-9"), "other", within_skew), Err(SignatureError::Mismatch));
+        assert_eq!(
+            check(get("bytes=0-9"), SECRET, within_skew).as_deref(),
+            Ok("AKIAIOSFODNN7EXAMPLE")
+        );
+        assert_eq!(
+            check(get("bytes=0-99"), SECRET, within_skew),
+            Err(SignatureError::Mismatch)
+        );
+        assert_eq!(
+            check(get("bytes=0-9"), "other", within_skew),
+            Err(SignatureError::Mismatch)
+        );
         assert_eq!(
             check(get("bytes=0-9"), SECRET, beyond_skew),
             Err(SignatureError::ClockSkew("20130524T000000Z".into()))
         );
         let copying = get("bytes=0-9").header("x-amz-copy-source", "/examplebucket/secret");
-        assert!(matches!(check(copying, SECRET, within_skew), Err(SignatureError::NotSigned(_))));
+        assert!(matches!(
+            check(copying, SECRET, within_skew),
+            Err(SignatureError::NotSigned(_))
+        ));
     }
 
     #[test]
     fn duplicate_headers_and_long_scopes_are_rejected() {
         let read = |scope: &str, headers: &str| {
-            let text = format!("{ALGORITHM} Credential=key/{scope},SignedHeaders={headers},Signature=a");
-            let request = Request::get("/").header("authorization", text).header("x-amz-date", "a");
+            let text =
+                format!("{ALGORITHM} Credential=key/{scope},SignedHeaders={headers},Signature=a");
+            let request = Request::get("/")
+                .header("authorization", text)
+                .header("x-amz-date", "a");
             Signature::parse(&"/".parse().unwrap(), request.body(()).unwrap().headers())
         };
         assert!(read("20130524/us-east-1/s3/aws4_request", "host;range").is_ok());
-        for (scope, headers) in
-            [("20130524/us-east-1/s3/aws4_request", "host;range;range"), ("20130524////////////", "host")]
-        {
-            assert!(matches!(read(scope, headers), Err(SignatureError::Malformed(_))), "{scope} {headers}");
+        for (scope, headers) in [
+            ("20130524/us-east-1/s3/aws4_request", "host;range;range"),
+            ("20130524////////////", "host"),
+        ] {
+            assert!(
+                matches!(read(scope, headers), Err(SignatureError::Malformed(_))),
+                "{scope} {headers}"
+            );
         }
     }
 
@@ -329,9 +422,14 @@ mod tests {
         let read = |headers: usize, parameters: usize| {
             let names: Vec<_> = (1..headers).map(|number| format!(";h{number}")).collect();
             let names = names.concat();
-            let text = format!("{ALGORITHM} Credential=key/a/b/c/d,SignedHeaders=host{names},Signature=a");
+            let text =
+                format!("{ALGORITHM} Credential=key/a/b/c/d,SignedHeaders=host{names},Signature=a");
             let request = Request::get(format!("/?{}", "a&".repeat(parameters)));
-            let request = request.header("authorization", text).header("x-amz-date", "a").body(()).unwrap();
+            let request = request
+                .header("authorization", text)
+                .header("x-amz-date", "a")
+                .body(())
+                .unwrap();
             Signature::parse(request.uri(), request.headers())
         };
         assert!(read(MAX_FIELDS, MAX_FIELDS).is_ok());
@@ -343,22 +441,39 @@ mod tests {
         let url = "/test.txt?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIAIOSFODNN7EXAMPLE%2F20130524%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Date=20130524T000000Z&X-Amz-Expires=86400&X-Amz-SignedHeaders=host&X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404";
         assert!(check(Request::get(url), SECRET, "2013-05-24T23:59:00Z").is_ok());
         let expired = check(Request::get(url), SECRET, "2013-05-25T00:00:00Z");
-        assert_eq!(expired, Err(SignatureError::Expired("20130524T000000Z".into())));
+        assert_eq!(
+            expired,
+            Err(SignatureError::Expired("20130524T000000Z".into()))
+        );
         let longer = url.replace("86400", "604800");
         assert_eq!(
             check(Request::get(longer), SECRET, "2013-05-24T00:00:00Z"),
             Err(SignatureError::Mismatch)
         );
-        assert_eq!(check(Request::put(url), SECRET, "2013-05-24T00:00:00Z"), Err(SignatureError::Mismatch));
+        assert_eq!(
+            check(Request::put(url), SECRET, "2013-05-24T00:00:00Z"),
+            Err(SignatureError::Mismatch)
+        );
         let second = Request::get("/test.txt?AWSAccessKeyId=a&Signature=b&Expires=1");
-        assert_eq!(check(second, SECRET, "2013-05-24T00:00:00Z"), Err(SignatureError::Version2));
+        assert_eq!(
+            check(second, SECRET, "2013-05-24T00:00:00Z"),
+            Err(SignatureError::Version2)
+        );
     }
 
     #[test]
     fn agent_uri_omits_signature_parameters() {
-        let uri = "/b/k%20k?X-Amz-Signature=a&partNumber=1&x-amz-date=b&uploads".parse().unwrap();
+        let uri = "/b/k%20k?X-Amz-Signature=a&partNumber=1&x-amz-date=b&uploads"
+            .parse()
+            .unwrap();
         let agent_uri = |uri: &Uri| super::super::to_agent_uri(uri).unwrap().to_string();
-        assert_eq!(agent_uri(&uri), "/.warren-part-s3/b/k%20k?partNumber=1&uploads=");
-        assert_eq!(agent_uri(&"/b?X-Amz-Date=a".parse().unwrap()), "/.warren-part-s3/b");
+        assert_eq!(
+            agent_uri(&uri),
+            "/.warren-part-s3/b/k%20k?partNumber=1&uploads="
+        );
+        assert_eq!(
+            agent_uri(&"/b?X-Amz-Date=a".parse().unwrap()),
+            "/.warren-part-s3/b"
+        );
     }
 }

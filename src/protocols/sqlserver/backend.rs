@@ -51,7 +51,9 @@ impl Backend for SqlServerBackend {
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
         let Some(request) = LoginRequest::from_preface(preface).await else {
-            return Err(LoginError::InvalidPreface("malformed startup packet".to_owned()));
+            return Err(LoginError::InvalidPreface(
+                "malformed startup packet".to_owned(),
+            ));
         };
         let (stream, response) = start_session(socket, request, agent).await?;
         let stream = match stream {
@@ -61,7 +63,11 @@ impl Backend for SqlServerBackend {
         Ok(LoginOutcome::LoggedIn { stream, response })
     }
 
-    async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
+    async fn probe(
+        &self,
+        socket: TcpStream,
+        agent: &mut dyn BackendContext,
+    ) -> Result<(), LoginError> {
         let (mut stream, _) =
             start_session(socket, LoginRequest::for_application("warren-probe"), agent).await?;
         let _ = stream.shutdown().await;
@@ -83,7 +89,14 @@ async fn start_session(
     loop {
         let account = agent.account().await?;
         let verification = agent.tls().await?.verification;
-        let login = log_in(socket, &request, account.as_account(), &server, verification.as_ref(), tls_mode);
+        let login = log_in(
+            socket,
+            &request,
+            account.as_account(),
+            &server,
+            verification.as_ref(),
+            tls_mode,
+        );
         let outcome = login.await?;
         let target = match outcome {
             AttemptOutcome::LoggedIn { stream, response } => return Ok((stream, response)),
@@ -92,12 +105,16 @@ async fn start_session(
                 agent.resource().target.clone()
             }
             AttemptOutcome::Redirected(_) if is_redirected => {
-                return Err(LoginError::Other("too many redirects (only one is allowed)".to_owned()));
+                return Err(LoginError::Other(
+                    "too many redirects (only one is allowed)".to_owned(),
+                ));
             }
             AttemptOutcome::Redirected(redirect) => {
                 let host = redirect.server.split('\\').next().unwrap_or_default();
                 let Ok(target) = format!("{host}:{}", redirect.port).parse::<Target>() else {
-                    return Err(LoginError::Other("the server redirected to an invalid host".to_owned()));
+                    return Err(LoginError::Other(
+                        "the server redirected to an invalid host".to_owned(),
+                    ));
                 };
                 let origin = &agent.resource().target;
                 tracing::debug!(target = %origin, redirect = %target, "following a redirect from SQL Server");
@@ -132,7 +149,10 @@ pub enum TlsMode {
 #[derive(Debug)]
 pub enum AttemptOutcome {
     /// The client receives `response`, and then whatever the server sends on `stream`.
-    LoggedIn { stream: ServerStream, response: Bytes },
+    LoggedIn {
+        stream: ServerStream,
+        response: Bytes,
+    },
     /// The server closed the connection, probably because it requires TDS 8.0.
     StrictTlsRequired,
     /// The server redirects the client.
@@ -147,12 +167,17 @@ impl LoginRequest {
 
     /// Creates a request with default settings and this application name, for a health check.
     pub fn for_application(name: &str) -> Self {
-        Self { prelogin: Prelogin::new(), login: Login7::new(name) }
+        Self {
+            prelogin: Prelogin::new(),
+            login: Login7::new(name),
+        }
     }
 
     /// Encodes the request as a session preface.
     pub fn to_preface(&self) -> Bytes {
-        [self.prelogin.to_packet(), self.login.to_packet()].concat().into()
+        [self.prelogin.to_packet(), self.login.to_packet()]
+            .concat()
+            .into()
     }
 
     /// Parses a session preface. Returns `None` if it is malformed or the site's password cannot safely be
@@ -161,8 +186,8 @@ impl LoginRequest {
         let max_len = preface.len();
         let prelogin = TdsMessage::read(&mut preface, max_len).await.ok()?;
         let login = TdsMessage::read(&mut preface, max_len).await.ok()?;
-        let is_well_formed =
-            (prelogin.packet_type, login.packet_type, preface) == (packet::PRELOGIN, packet::LOGIN7, &[]);
+        let is_well_formed = (prelogin.packet_type, login.packet_type, preface)
+            == (packet::PRELOGIN, packet::LOGIN7, &[]);
         let prelogin = Prelogin::parse(&prelogin.body())?;
         let login = Login7::parse(&login.body())?;
         (is_well_formed && login.is_safe_for_site_password()).then_some(Self { prelogin, login })
@@ -202,13 +227,18 @@ pub async fn log_in(
         (TlsMode::Strict, None) => return Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned())),
         (TlsMode::AfterPrelogin, verification) => {
             let mut socket = socket;
-            let encryption = if verification.is_some() { Encryption::On } else { Encryption::NotSupported };
-            let server_encryption = match send_prelogin(&mut socket, &request.prelogin, encryption).await {
-                Err(LoginError::Io(error)) if is_closed_or_not_tds(&error) => {
-                    return Ok(AttemptOutcome::StrictTlsRequired);
-                }
-                server_encryption => server_encryption?,
+            let encryption = if verification.is_some() {
+                Encryption::On
+            } else {
+                Encryption::NotSupported
             };
+            let server_encryption =
+                match send_prelogin(&mut socket, &request.prelogin, encryption).await {
+                    Err(LoginError::Io(error)) if is_closed_or_not_tds(&error) => {
+                        return Ok(AttemptOutcome::StrictTlsRequired);
+                    }
+                    server_encryption => server_encryption?,
+                };
             match (verification, server_encryption) {
                 (Some(verification), Encryption::On | Encryption::Required) => {
                     let stream = connect_wrapped_tls(socket, host, verification).await?;
@@ -226,7 +256,9 @@ pub async fn log_in(
         Either::Right(stream) => Some(stream.tls_peer()),
     };
     // LOGIN7 only obfuscates the password (MS-TDS, section 2.2.6.4).
-    let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
+    let password = account
+        .password
+        .release(AuthMethod::Cleartext, peer.as_ref())?;
     let password = str::from_utf8(password).map_err(|_| {
         LoginError::Other("the password is not valid UTF-8, which SQL Server requires".to_owned())
     })?;
@@ -244,8 +276,13 @@ pub async fn log_in(
         return Err(LoginError::Protocol);
     }
     let body = message.body();
-    let login_response = LoginResponse::parse(&body, login.is_tds72()).ok_or(LoginError::Protocol)?;
-    match (login_response.version_offset, login_response.redirect, login_response.error) {
+    let login_response =
+        LoginResponse::parse(&body, login.is_tds72()).ok_or(LoginError::Protocol)?;
+    match (
+        login_response.version_offset,
+        login_response.redirect,
+        login_response.error,
+    ) {
         (Some(_), Some(redirect), _) => Ok(AttemptOutcome::Redirected(redirect)),
         (Some(offset), None, _) => {
             // The client used another TDS version with the gateway, and its driver checks the acknowledged
@@ -255,12 +292,19 @@ pub async fn log_in(
             {
                 message.patch(offset, &client_version.to_be_bytes());
             }
-            Ok(AttemptOutcome::LoggedIn { stream, response: message.into_packets() })
+            Ok(AttemptOutcome::LoggedIn {
+                stream,
+                response: message.into_packets(),
+            })
         }
         (None, _, Some(error)) => {
             let error = to_server_error(error, message);
             let may_quote = error.cause == ErrorCause::Password;
-            Err(LoginError::Server(if may_quote { error.redact_message() } else { error }))
+            Err(LoginError::Server(if may_quote {
+                error.redact_message()
+            } else {
+                error
+            }))
         }
         (None, _, None) => Err(LoginError::Protocol),
     }
@@ -274,14 +318,17 @@ async fn send_prelogin(
     client: &Prelogin,
     encryption: Encryption,
 ) -> Result<Encryption, LoginError> {
-    stream.write_all(&client.to_forwarded(encryption).to_packet()).await?;
+    stream
+        .write_all(&client.to_forwarded(encryption).to_packet())
+        .await?;
     stream.flush().await?;
     let message = TdsMessage::read(stream, MAX_RESPONSE_LEN).await?;
     let server = Some(message).filter(|message| message.packet_type == packet::TABULAR_RESULT);
-    let server = server.and_then(|message| Prelogin::parse(&message.body())).ok_or(LoginError::Protocol)?;
+    let server = server
+        .and_then(|message| Prelogin::parse(&message.body()))
+        .ok_or(LoginError::Protocol)?;
     if client.is_mars_enabled() && !server.is_mars_enabled() {
-        let reason =
-            "the client requested Multiple Active Result Sets (MARS), which the server does not support";
+        let reason = "the client requested Multiple Active Result Sets (MARS), which the server does not support";
         return Err(LoginError::Other(reason.to_owned()));
     }
     Ok(server.encryption())
@@ -295,7 +342,9 @@ async fn connect_wrapped_tls(
 ) -> Result<TlsStream, LoginError> {
     let (config, name) = tls::tls12_client_config(host, verification)?;
     let tls_error = |error: io::Error| {
-        LoginError::Tls(tls::TargetTlsError::Handshake(TlsFailure::from_handshake_error(&error)))
+        LoginError::Tls(tls::TargetTlsError::Handshake(
+            TlsFailure::from_handshake_error(&error),
+        ))
     };
     let mut handshake = EmbeddedHandshake::client(config, name).map_err(tls_error)?;
     let mut incoming = Vec::new();
@@ -303,19 +352,31 @@ async fn connect_wrapped_tls(
         let done = handshake.process_input(&incoming);
         let outgoing = handshake.take_output();
         if !outgoing.is_empty() {
-            socket.write_all(&packet::encode(packet::PRELOGIN, &outgoing)).await?;
+            socket
+                .write_all(&packet::encode(packet::PRELOGIN, &outgoing))
+                .await?;
         }
         if done.map_err(tls_error)? {
-            return Box::pin(handshake.into_stream(socket)).await.map_err(tls_error);
+            return Box::pin(handshake.into_stream(socket))
+                .await
+                .map_err(tls_error);
         }
         // The packet type is not checked, because some servers use `TABULAR_RESULT` here.
-        incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN).await.map_err(tls_error)?.body();
+        incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN)
+            .await
+            .map_err(tls_error)?
+            .body();
     }
 }
 
 /// Returns whether the server closed the connection or responded with something other than TDS, such as a TLS
 /// alert.
 fn is_closed_or_not_tds(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, InvalidData, UnexpectedEof};
-    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | InvalidData | UnexpectedEof)
+    use io::ErrorKind::{
+        BrokenPipe, ConnectionAborted, ConnectionReset, InvalidData, UnexpectedEof,
+    };
+    matches!(
+        error.kind(),
+        BrokenPipe | ConnectionAborted | ConnectionReset | InvalidData | UnexpectedEof
+    )
 }

@@ -81,12 +81,17 @@ pub async fn accept_prelogin(
     let encryption = match (transport, requested) {
         (ClientTransport::Tunneled, _) => Encryption::NotSupported,
         (_, Encryption::On | Encryption::Required) => Encryption::On,
-        (ClientTransport::Cleartext, Encryption::Off | Encryption::NotSupported) => Encryption::Required,
+        (ClientTransport::Cleartext, Encryption::Off | Encryption::NotSupported) => {
+            Encryption::Required
+        }
         // The option has no effect in TDS 8.0, but drivers compare it with their own.
         (ClientTransport::Tls, requested) => requested,
     };
     stream
-        .write_all(&packet::encode(packet::TABULAR_RESULT, &client.to_response(encryption).to_body()))
+        .write_all(&packet::encode(
+            packet::TABULAR_RESULT,
+            &client.to_response(encryption).to_body(),
+        ))
         .await?;
     stream.flush().await?;
     Ok(client)
@@ -105,7 +110,9 @@ pub(super) async fn accept_wrapped_tls(
         match message.packet_type {
             packet::PRELOGIN => {}
             packet::LOGIN7 => {
-                socket.write_all(&encode_rejection(&Rejection::tls_required(), true)).await?;
+                socket
+                    .write_all(&encode_rejection(&Rejection::tls_required(), true))
+                    .await?;
                 return Err(ClientLoginError::TlsRequired);
             }
             _ => return Err(ClientLoginError::NotTds),
@@ -113,7 +120,9 @@ pub(super) async fn accept_wrapped_tls(
         let done = handshake.process_input(&message.body());
         let outgoing = handshake.take_output();
         if !outgoing.is_empty() {
-            socket.write_all(&packet::encode(packet::PRELOGIN, &outgoing)).await?;
+            socket
+                .write_all(&packet::encode(packet::PRELOGIN, &outgoing))
+                .await?;
         }
         if done? {
             return Ok(Box::pin(handshake.into_stream(socket)).await?);

@@ -36,6 +36,13 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
     let length = u16::try_from(error.len()).unwrap_or(u16::MAX).to_le_bytes();
     packet::encode(
         packet::TABULAR_RESULT,
-        &[&[0xaa][..], &length, &error, &[0xfd], &done_token[..done_len]].concat(),
+        &[
+            &[0xaa][..],
+            &length,
+            &error,
+            &[0xfd],
+            &done_token[..done_len],
+        ]
+        .concat(),
     )
 }

@@ -9,15 +9,17 @@ use warren_net::tls::TlsStream;
 
 use super::{
     ALPN, Login7, LoginRequest, Prelogin, RecordPerPacket,
-    client_exchange::{ClientLoginError, ClientTransport, accept_prelogin, accept_wrapped_tls, read_login},
+    client_exchange::{
+        ClientLoginError, ClientTransport, accept_prelogin, accept_wrapped_tls, read_login,
+    },
     error::encode_rejection,
     packet,
 };
 use crate::{
     frontend::{
         AgentSession, AuthorizedCaller, ClientConnection, ClientCredential, Established, Frontend,
-        FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint, TLS_HANDSHAKE,
-        send_rejection,
+        FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint,
+        TLS_HANDSHAKE, send_rejection,
     },
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, DynStream, ProxyStream},
@@ -45,7 +47,9 @@ impl Frontend for SqlServerFrontend {
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Established>, HandshakeError> {
         let (mut stream, prelogin) = negotiate_tls(client, gateway).await?;
-        let Some(mut login) = read_password_login(&mut stream, gateway).await? else { return Ok(None) };
+        let Some(mut login) = read_password_login(&mut stream, gateway).await? else {
+            return Ok(None);
+        };
         let session = match authenticate(&mut login, gateway).await {
             Ok(caller) => start_session(&mut stream, &*caller, prelogin, login).await,
             Err(rejection) => {
@@ -53,8 +57,10 @@ impl Frontend for SqlServerFrontend {
                 None
             }
         };
-        Ok(session
-            .map(|session| Established { session, client: ProxyStream::new(RecordPerPacket::new(stream)) }))
+        Ok(session.map(|session| Established {
+            session,
+            client: ProxyStream::new(RecordPerPacket::new(stream)),
+        }))
     }
 
     async fn handshake_tunneled(
@@ -71,12 +77,20 @@ impl Frontend for SqlServerFrontend {
             gateway.count_failure(HandshakeFailure::Timeout);
             return Ok(None);
         };
-        let (prelogin, Some(login)) = request? else { return Ok(None) };
+        let (prelogin, Some(login)) = request? else {
+            return Ok(None);
+        };
         Ok(start_session(&mut client, caller, prelogin, login).await)
     }
 
-    async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
-        accept_prelogin(&mut client, ClientTransport::Tunneled).await.ok()?;
+    async fn prepare_rejection(
+        &self,
+        mut client: &mut DynStream,
+        rejection: &Rejection,
+    ) -> Option<Bytes> {
+        accept_prelogin(&mut client, ClientTransport::Tunneled)
+            .await
+            .ok()?;
         let is_tds72 = match read_login(&mut client).await {
             Ok(login) => login.is_tds72(),
             Err(ClientLoginError::Io(_) | ClientLoginError::NotTds) => return None,
@@ -96,7 +110,10 @@ async fn negotiate_tls(
         ClientConnection::Tcp(mut socket) => {
             if peek_first_byte(&socket).await? != TLS_HANDSHAKE {
                 let prelogin = accept_prelogin(&mut socket, ClientTransport::Cleartext).await?;
-                return Ok((accept_wrapped_tls(socket, gateway.tls12_config()).await?, prelogin));
+                return Ok((
+                    accept_wrapped_tls(socket, gateway.tls12_config()).await?,
+                    prelogin,
+                ));
             }
             gateway.accept_tls(socket).await?
         }
@@ -109,7 +126,9 @@ async fn peek_first_byte(socket: &TcpStream) -> Result<u8, ClientLoginError> {
     let mut first_byte = [0];
     let peeked = timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first_byte)).await;
     match peeked.map_err(|_| ClientLoginError::NotTds)?? {
-        0 => Err(ClientLoginError::Io(std::io::ErrorKind::UnexpectedEof.into())),
+        0 => Err(ClientLoginError::Io(
+            std::io::ErrorKind::UnexpectedEof.into(),
+        )),
         _ => Ok(first_byte[0]),
     }
 }
@@ -140,14 +159,23 @@ async fn authenticate(
     let host = parse_host(&login.server());
     let database = login.database();
     let user = login.user();
-    let hint = ResourceHint { user: &user, host: &host, database: &database };
+    let hint = ResourceHint {
+        user: &user,
+        host: &host,
+        database: &database,
+    };
     if token.is_empty() {
         // Some clients send an empty password instead of one that is too long for them.
         let message = "empty password; use a caller token as the password".to_owned();
         let result = gateway.authenticate(ClientCredential::Missing, hint).await;
-        return result.map_err(|rejection| Rejection { message, ..rejection });
+        return result.map_err(|rejection| Rejection {
+            message,
+            ..rejection
+        });
     }
-    let caller = gateway.authenticate(ClientCredential::Token(&token), hint).await?;
+    let caller = gateway
+        .authenticate(ClientCredential::Token(&token), hint)
+        .await?;
     if caller.is_routed_by_database() {
         login.clear_database();
     }
@@ -162,7 +190,10 @@ async fn start_session(
     login: Login7,
 ) -> Option<Box<dyn AgentSession>> {
     let is_tds72 = login.is_tds72();
-    match caller.open_session(LoginRequest::new(prelogin, login).to_preface()).await {
+    match caller
+        .open_session(LoginRequest::new(prelogin, login).to_preface())
+        .await
+    {
         Ok(session) => Some(session),
         Err(rejection) => {
             send_rejection(client, &encode_rejection(&rejection, is_tds72)).await;
@@ -174,7 +205,10 @@ async fn start_session(
 /// Extracts the host from a server name of the form `[tcp:]HOST[\INSTANCE][,PORT]`.
 fn parse_host(server: &str) -> String {
     let host = server.split([',', '\\']).next().unwrap_or_default();
-    host.strip_prefix("tcp:").unwrap_or(host).trim().to_ascii_lowercase()
+    host.strip_prefix("tcp:")
+        .unwrap_or(host)
+        .trim()
+        .to_ascii_lowercase()
 }
 
 #[cfg(test)]
@@ -183,9 +217,11 @@ mod tests {
 
     #[test]
     fn host_is_extracted_from_every_form_of_server_name() {
-        for name in
-            ["DB--site.example.com", "tcp:db--site.example.com,443", "db--site.example.com\\SQLEXPRESS"]
-        {
+        for name in [
+            "DB--site.example.com",
+            "tcp:db--site.example.com,443",
+            "db--site.example.com\\SQLEXPRESS",
+        ] {
             assert_eq!(parse_host(name), "db--site.example.com");
         }
     }

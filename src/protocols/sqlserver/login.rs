@@ -92,7 +92,11 @@ impl Login7 {
             }
             let offset = reader.read_u16_le()?;
             let length = reader.read_u16_le()?;
-            let length = if index == EXTENSION { length } else { length * 2 };
+            let length = if index == EXTENSION {
+                length
+            } else {
+                length * 2
+            };
             // SSPI data is not forwarded, and can be longer than its length field allows.
             if length > 0 && index != SSPI && (index != EXTENSION || has_extension) {
                 *field = Bytes::copy_from_slice(body.get(offset..offset + length)?);
@@ -102,14 +106,23 @@ impl Login7 {
         if total_len > body.len() {
             return None;
         }
-        fields[PASSWORD] = fields[PASSWORD].iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
+        fields[PASSWORD] = fields[PASSWORD]
+            .iter()
+            .map(|byte| (byte ^ 0xa5).rotate_left(4))
+            .collect();
         let mut features = Bytes::new();
         if has_extension {
             let offset = ByteReader(&fields[EXTENSION]).read_u32_le()?;
             features = Bytes::copy_from_slice(slice_feature_extensions(body.get(offset..)?)?);
         }
         fields[EXTENSION] = Bytes::new();
-        Some(Self { header, fields, client_id, is_tds72, features })
+        Some(Self {
+            header,
+            fields,
+            client_id,
+            is_tds72,
+            features,
+        })
     }
 
     /// Creates a TDS 7.4 login with this application name and no credentials.
@@ -119,7 +132,13 @@ impl Login7 {
         header[8..12].copy_from_slice(&4_096_u32.to_le_bytes());
         let mut fields = [const { Bytes::new() }; FIELD_COUNT];
         fields[APP_NAME] = encode_utf16(application).into();
-        Self { header, fields, client_id: [0; 6], is_tds72: true, features: Bytes::new() }
+        Self {
+            header,
+            fields,
+            client_id: [0; 6],
+            is_tds72: true,
+            features: Bytes::new(),
+        }
     }
 
     pub(super) fn to_body(&self) -> Vec<u8> {
@@ -230,7 +249,12 @@ impl Login7 {
     }
 
     pub(super) fn version(&self) -> u32 {
-        u32::from_le_bytes([self.header[4], self.header[5], self.header[6], self.header[7]])
+        u32::from_le_bytes([
+            self.header[4],
+            self.header[5],
+            self.header[6],
+            self.header[7],
+        ])
     }
 
     pub(super) fn set_version(&mut self, version: u32) {
@@ -286,6 +310,9 @@ fn slice_feature_extensions(input: &[u8]) -> Option<&[u8]> {
 impl fmt::Debug for Login7 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let host = decode_utf16(&self.fields[HOST]);
-        f.debug_struct("Login7").field("host", &host).field("server", &self.server()).finish_non_exhaustive()
+        f.debug_struct("Login7")
+            .field("host", &host)
+            .field("server", &self.server())
+            .finish_non_exhaustive()
     }
 }

@@ -80,7 +80,11 @@ impl LoginResponse {
                     let message = decode_utf16(token_reader.read_bytes(length * 2)?);
                     response.error = Some(ErrorToken { number, message });
                 }
-                ENVCHANGE if token_reader.read_u8().is_some_and(|kind| ROUTING_TYPES.contains(&kind)) => {
+                ENVCHANGE
+                    if token_reader
+                        .read_u8()
+                        .is_some_and(|kind| ROUTING_TYPES.contains(&kind)) =>
+                {
                     response.redirect = Some(Redirect::parse(token_reader)?);
                 }
                 ENVCHANGE | ERROR | INFO => {}
@@ -106,7 +110,11 @@ impl Redirect {
             Some(decode_utf16(reader.read_bytes(length * 2)?))
         };
         let server = read_string()?;
-        Some(Self { server, port, database: read_string().filter(|database| !database.is_empty()) })
+        Some(Self {
+            server,
+            port,
+            database: read_string().filter(|database| !database.is_empty()),
+        })
     }
 }
 
@@ -115,9 +123,16 @@ pub(super) fn to_server_error(token: ErrorToken, message: TdsMessage) -> ServerE
         18_456 => ErrorCause::Password,
         // Only Windows authentication is allowed, the account is disabled or locked, the password has expired
         // or must be changed, a logon trigger failed, or a firewall rule denies this address.
-        18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => ErrorCause::Account,
+        18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => {
+            ErrorCause::Account
+        }
         _ => ErrorCause::Other,
     };
     let code = token.number.to_string();
-    ServerError { cause, code, message: token.message, encoded: message.into_packets() }
+    ServerError {
+        cause,
+        code,
+        message: token.message,
+        encoded: message.into_packets(),
+    }
 }

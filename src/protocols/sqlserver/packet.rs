@@ -25,7 +25,10 @@ pub(super) struct TdsMessage {
 
 impl TdsMessage {
     /// Reads exactly one message. Fails if it exceeds `max_len` bytes, including headers.
-    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max_len: usize) -> io::Result<Self> {
+    pub(super) async fn read(
+        stream: &mut (impl AsyncRead + Unpin),
+        max_len: usize,
+    ) -> io::Result<Self> {
         let invalid_data = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut packets = BytesMut::new();
         loop {
@@ -42,21 +45,30 @@ impl TdsMessage {
             }
             packets.extend_from_slice(&header);
             packets.resize(start + length, 0);
-            stream.read_exact(&mut packets[start + HEADER_LEN..]).await?;
+            stream
+                .read_exact(&mut packets[start + HEADER_LEN..])
+                .await?;
             if status & END_OF_MESSAGE != 0 {
-                return Ok(Self { packet_type, packets });
+                return Ok(Self {
+                    packet_type,
+                    packets,
+                });
             }
         }
     }
 
     /// Returns the concatenated payloads.
     pub(super) fn body(&self) -> Vec<u8> {
-        self.payloads().flat_map(|(_, payload)| payload.iter().copied()).collect()
+        self.payloads()
+            .flat_map(|(_, payload)| payload.iter().copied())
+            .collect()
     }
 
     /// Overwrites bytes at an offset in the [body](Self::body), across packet boundaries.
     pub(super) fn patch(&mut self, offset: usize, bytes: &[u8]) {
-        let positions = self.payloads().flat_map(|(start, payload)| start..start + payload.len());
+        let positions = self
+            .payloads()
+            .flat_map(|(start, payload)| start..start + payload.len());
         let positions: Vec<_> = positions.skip(offset).take(bytes.len()).collect();
         for (position, byte) in positions.into_iter().zip(bytes) {
             self.packets[position] = *byte;
@@ -87,7 +99,11 @@ pub(super) fn encode(packet_type: u8, body: &[u8]) -> Bytes {
     for packet_id in 1.. {
         let part = parts.next().unwrap_or_default();
         message.put_u8(packet_type);
-        message.put_u8(if parts.peek().is_none() { END_OF_MESSAGE } else { 0 });
+        message.put_u8(if parts.peek().is_none() {
+            END_OF_MESSAGE
+        } else {
+            0
+        });
         message.put_u16(u16::try_from(part.len() + HEADER_LEN).unwrap_or(u16::MAX));
         message.put_u16(0);
         message.put_u8(packet_id);
@@ -106,6 +122,10 @@ pub(super) fn encode_utf16(text: &str) -> Vec<u8> {
 }
 
 pub(super) fn decode_utf16(bytes: &[u8]) -> String {
-    let units = bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]]));
-    char::decode_utf16(units).map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+    let units = bytes
+        .chunks_exact(2)
+        .map(|pair| u16::from_le_bytes([pair[0], pair[1]]));
+    char::decode_utf16(units)
+        .map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER))
+        .collect()
 }

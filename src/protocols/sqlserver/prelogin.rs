@@ -54,7 +54,10 @@ impl Prelogin {
             let offset = usize::from(u16::from_be_bytes(reader.read_array()?));
             let length = usize::from(u16::from_be_bytes(reader.read_array()?));
             remaining = remaining.checked_sub(length)?;
-            options.push((token, Bytes::copy_from_slice(body.get(offset..offset + length)?)));
+            options.push((
+                token,
+                Bytes::copy_from_slice(body.get(offset..offset + length)?),
+            ));
         }
     }
 
@@ -97,7 +100,8 @@ impl Prelogin {
 
     /// Returns whether Multiple Active Result Sets (MARS) are enabled.
     pub(super) fn is_mars_enabled(&self) -> bool {
-        self.get(option::MARS).is_some_and(|value| value.starts_with(&[1]))
+        self.get(option::MARS)
+            .is_some_and(|value| value.starts_with(&[1]))
     }
 
     /// Returns the gateway's response to this client message.
@@ -105,7 +109,10 @@ impl Prelogin {
         let mars: &[u8] = if self.is_mars_enabled() { &[1] } else { &[0] };
         Self(vec![
             (option::VERSION, Bytes::from_static(&VERSION)),
-            (option::ENCRYPTION, Bytes::copy_from_slice(&[encryption as u8])),
+            (
+                option::ENCRYPTION,
+                Bytes::copy_from_slice(&[encryption as u8]),
+            ),
             // Zero means that the requested instance name matches.
             (option::INSTANCE, Bytes::from_static(&[0])),
             (option::THREAD_ID, Bytes::new()),
@@ -117,16 +124,31 @@ impl Prelogin {
     pub(super) fn to_forwarded(&self, encryption: Encryption) -> Self {
         let copy_option = |token: u8| Some((token, Bytes::copy_from_slice(self.get(token)?)));
         let overridden = [
-            (option::ENCRYPTION, Bytes::copy_from_slice(&[encryption as u8])),
+            (
+                option::ENCRYPTION,
+                Bytes::copy_from_slice(&[encryption as u8]),
+            ),
             (option::INSTANCE, Bytes::from_static(&[0])),
         ];
         // Servers close the connection unless `VERSION` is the first option.
-        let version = copy_option(option::VERSION).unwrap_or((option::VERSION, Bytes::from_static(&VERSION)));
-        let rest = [option::THREAD_ID, option::MARS, option::TRACE_ID].into_iter().filter_map(copy_option);
-        Self([version].into_iter().chain(overridden).chain(rest).collect())
+        let version =
+            copy_option(option::VERSION).unwrap_or((option::VERSION, Bytes::from_static(&VERSION)));
+        let rest = [option::THREAD_ID, option::MARS, option::TRACE_ID]
+            .into_iter()
+            .filter_map(copy_option);
+        Self(
+            [version]
+                .into_iter()
+                .chain(overridden)
+                .chain(rest)
+                .collect(),
+        )
     }
 
     fn get(&self, token: u8) -> Option<&[u8]> {
-        self.0.iter().find(|(candidate, _)| *candidate == token).map(|(_, value)| &**value)
+        self.0
+            .iter()
+            .find(|(candidate, _)| *candidate == token)
+            .map(|(_, value)| &**value)
     }
 }

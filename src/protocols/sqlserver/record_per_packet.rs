@@ -64,7 +64,11 @@ impl RecordPerPacket {
     }
 
     pub fn new(stream: TlsStream) -> Self {
-        Self { stream, buffer: BytesMut::new(), is_passthrough: false }
+        Self {
+            stream,
+            buffer: BytesMut::new(),
+            is_passthrough: false,
+        }
     }
 
     /// Writes the buffered packet if it is complete, or in any case if `force` is set.
@@ -86,13 +90,21 @@ impl SocketStream for RecordPerPacket {
 }
 
 impl AsyncRead for RecordPerPacket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_read(cx, out)
     }
 }
 
 impl AsyncWrite for RecordPerPacket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_write_buffered(cx, this.is_passthrough))?;
         if this.is_passthrough {
@@ -105,7 +117,9 @@ impl AsyncWrite for RecordPerPacket {
         }
         // Buffer up to the end of the header, and then up to the end of the packet.
         let mut taken = 0;
-        while let (FrameStart::Incomplete(missing), true) = (peek_frame(&this.buffer), taken < bytes.len()) {
+        while let (FrameStart::Incomplete(missing), true) =
+            (peek_frame(&this.buffer), taken < bytes.len())
+        {
             let more = missing.min(bytes.len() - taken);
             this.buffer.extend_from_slice(&bytes[taken..taken + more]);
             taken += more;

@@ -24,7 +24,13 @@ pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<()> {
     shells
         .completer(&shell)
         .with_context(|| format!("completion is not supported for {shell}"))?
-        .write_registration(shell_completion::COMPLETE_ENV_VAR, "warren", "warren", "warren", &mut script)
+        .write_registration(
+            shell_completion::COMPLETE_ENV_VAR,
+            "warren",
+            "warren",
+            "warren",
+            &mut script,
+        )
         .context("failed to write the completion script")?;
     output::print(&String::from_utf8(script).context("the completion script is not valid UTF-8")?)
 }

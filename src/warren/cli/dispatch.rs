@@ -59,7 +59,9 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
             runtime::run_command_without_joining(doctor::run(*args, cli.output))
         }
         // Likewise, a DNS lookup may outlast the timeout.
-        CliCommand::Version(args) => runtime::run_command_without_joining(version::run(args, cli.output)),
+        CliCommand::Version(args) => {
+            runtime::run_command_without_joining(version::run(args, cli.output))
+        }
         command => runtime::run_command(run_client_command(command, cli.output)),
     }
 }

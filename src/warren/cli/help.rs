@@ -8,29 +8,78 @@ use clap::Command;
 const SECTIONS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "login", "status"]),
     ("Run", &["gateway", "agent", "ca", "site-key"]),
-    ("Manage sites", &["groups", "agents", "tokens", "resources", "secrets", "config", "apply", "import"]),
-    ("Manage access", &["customers", "users", "callers", "lock", "unlock"]),
+    (
+        "Manage sites",
+        &[
+            "groups",
+            "agents",
+            "tokens",
+            "resources",
+            "secrets",
+            "config",
+            "apply",
+            "import",
+        ],
+    ),
+    (
+        "Manage access",
+        &["customers", "users", "callers", "lock", "unlock"],
+    ),
     ("Connect", &["connect", "s3-keys"]),
-    ("Monitor", &["top", "sessions", "events", "audit", "notifications", "webhooks"]),
+    (
+        "Monitor",
+        &[
+            "top",
+            "sessions",
+            "events",
+            "audit",
+            "notifications",
+            "webhooks",
+        ],
+    ),
     ("Troubleshoot", &["doctor", "probe", "drill", "recover"]),
-    ("Other", &["whoami", "logout", "context", "version", "completion", "man"]),
+    (
+        "Other",
+        &[
+            "whoami",
+            "logout",
+            "context",
+            "version",
+            "completion",
+            "man",
+        ],
+    ),
 ];
 
 /// Replaces the flat command list in the help of `root` with [`SECTIONS`].
 pub(crate) fn with_sections(root: Command) -> Command {
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
-    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let width = root
+        .get_subcommands()
+        .map(|command| command.get_name().len())
+        .max()
+        .unwrap_or_default();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in SECTIONS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let _ = writeln!(template, "  {literal}{:width$}{literal:#}  {about}", command.get_name());
+            let about = command
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let _ = writeln!(
+                template,
+                "  {literal}{:width$}{literal:#}  {about}",
+                command.get_name()
+            );
         }
     }
     template.push_str("\nRun `warren <COMMAND> --help` for details on a command.\n");
-    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    let _ = write!(
+        template,
+        "\n{header}Options:{header:#}\n{{options}}{{after-help}}"
+    );
     root.help_template(template)
 }
 
@@ -45,7 +94,10 @@ mod tests {
     fn every_command_is_in_exactly_one_section() {
         let root = Cli::command();
         let mut commands: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
-        let mut listed: Vec<_> = SECTIONS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut listed: Vec<_> = SECTIONS
+            .iter()
+            .flat_map(|(_, names)| names.iter().copied())
+            .collect();
         commands.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, commands);
@@ -53,8 +105,14 @@ mod tests {
 
     #[test]
     fn command_list_fits_in_80_columns() {
-        let help = with_sections(Cli::command()).term_width(80).render_help().to_string();
-        assert!(help.contains("\nTroubleshoot:\n  doctor  ") && !help.contains("Commands:"), "{help}");
+        let help = with_sections(Cli::command())
+            .term_width(80)
+            .render_help()
+            .to_string();
+        assert!(
+            help.contains("\nTroubleshoot:\n  doctor  ") && !help.contains("Commands:"),
+            "{help}"
+        );
         for line in help.lines() {
             assert!(line.chars().count() <= 80, "{line}");
         }
@@ -78,13 +136,18 @@ mod tests {
             for arg in command.get_arguments() {
                 let expected = match arg.get_id().as_str() {
                     "output" if arg.is_global_set() => Some("Global options"),
-                    "api" | "token" | "ca" | "context" if arg.is_global_set() => Some("Connection options"),
+                    "api" | "token" | "ca" | "context" if arg.is_global_set() => {
+                        Some("Connection options")
+                    }
                     _ => None,
                 };
                 let heading = arg.get_help_heading();
                 // A command may group its own options under headings of its own.
                 let is_own = !arg.is_positional()
-                    && !matches!(heading, Some("Global options" | "Connection options" | "Gateway"));
+                    && !matches!(
+                        heading,
+                        Some("Global options" | "Connection options" | "Gateway")
+                    );
                 assert!(
                     heading == expected || (expected.is_none() && is_own),
                     "{}: {} is under {heading:?}",

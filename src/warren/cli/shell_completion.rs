@@ -54,7 +54,9 @@ struct TypedFlags {
 
 /// If a completion script started this process, prints the candidates and exits. Otherwise does nothing.
 pub(crate) fn complete(definition: impl Fn() -> Command) {
-    CompleteEnv::with_factory(|| with_completers(definition(), "")).var(COMPLETE_ENV_VAR).complete();
+    CompleteEnv::with_factory(|| with_completers(definition(), ""))
+        .var(COMPLETE_ENV_VAR)
+        .complete();
 }
 
 /// Adds a completer to each argument that names an object. `parent` is the parent command's name, or empty
@@ -63,7 +65,9 @@ fn with_completers(command: Command, parent: &str) -> Command {
     let command_name = command.get_name().to_owned();
     command
         .mut_args(|arg| match NameKind::for_arg(parent, &command_name, &arg) {
-            Some(names) => arg.add(ArgValueCompleter::new(move |prefix: &OsStr| names.candidates(prefix))),
+            Some(names) => arg.add(ArgValueCompleter::new(move |prefix: &OsStr| {
+                names.candidates(prefix)
+            })),
             None => arg,
         })
         .mut_subcommands(|command| with_completers(command, &command_name))
@@ -99,13 +103,23 @@ impl NameKind {
     fn candidates(self, prefix: &OsStr) -> Vec<CompletionCandidate> {
         let prefix = prefix.to_string_lossy();
         let named = if self == Self::Contexts {
-            let contexts = context_file::path().map_err(Into::into).and_then(|path| ContextFile::load(&path));
-            contexts
-                .map(|file| file.contexts.into_iter().map(|(name, context)| (name, context.api)).collect())
+            let contexts = context_file::path()
+                .map_err(Into::into)
+                .and_then(|path| ContextFile::load(&path));
+            contexts.map(|file| {
+                file.contexts
+                    .into_iter()
+                    .map(|(name, context)| (name, context.api))
+                    .collect()
+            })
         } else {
-            let typed = TypedFlags::from_words(env::args_os().filter_map(|word| word.into_string().ok()));
+            let typed =
+                TypedFlags::from_words(env::args_os().filter_map(|word| word.into_string().ok()));
             runtime::run_command_without_joining(async {
-                let request = async { self.fetch(&typed.api.connect().await?, &typed, &prefix).await };
+                let request = async {
+                    self.fetch(&typed.api.connect().await?, &typed, &prefix)
+                        .await
+                };
                 timeout(LOOKUP_TIMEOUT, request).await?
             })
         };
@@ -115,7 +129,8 @@ impl NameKind {
         named.sort_unstable();
         named.dedup_by(|(name, _), (before, _)| name == before);
         let to_candidate = |(name, description): (String, String)| {
-            CompletionCandidate::new(name).help((!description.is_empty()).then(|| description.into()))
+            CompletionCandidate::new(name)
+                .help((!description.is_empty()).then(|| description.into()))
         };
         named.into_iter().map(to_candidate).collect()
     }
@@ -134,11 +149,20 @@ impl NameKind {
             Self::Contexts => Vec::new(),
             Self::Customers => {
                 let customers =
-                    with_deadline(api.customers().list(v1::ListCustomersRequest::default())).await?.customers;
-                customers.into_iter().map(|customer| (customer.name, String::new())).collect()
+                    with_deadline(api.customers().list(v1::ListCustomersRequest::default()))
+                        .await?
+                        .customers;
+                customers
+                    .into_iter()
+                    .map(|customer| (customer.name, String::new()))
+                    .collect()
             }
             Self::Groups => {
-                let request = v1::ListGroupsRequest { search, page_size: limit, ..Default::default() };
+                let request = v1::ListGroupsRequest {
+                    search,
+                    page_size: limit,
+                    ..Default::default()
+                };
                 let groups = with_deadline(api.groups().list(request)).await?.groups;
                 groups
                     .into_iter()
@@ -154,14 +178,27 @@ impl NameKind {
                     ..Default::default()
                 };
                 let agents = with_deadline(api.agents().list(request)).await?.agents;
-                let describe = |agent: &v1::Agent| format!("{}, {}", agent.group, agent.status().label());
-                agents.iter().map(|agent| (agent.name.clone(), describe(agent))).collect()
+                let describe =
+                    |agent: &v1::Agent| format!("{}, {}", agent.group, agent.status().label());
+                agents
+                    .iter()
+                    .map(|agent| (agent.name.clone(), describe(agent)))
+                    .collect()
             }
             Self::Resources => {
-                let request =
-                    v1::ListResourcesRequest { group, search, page_size: limit, ..Default::default() };
-                let resources = with_deadline(api.resources().list(request)).await?.resources;
-                resources.into_iter().map(|view| (view.name, view.target)).collect()
+                let request = v1::ListResourcesRequest {
+                    group,
+                    search,
+                    page_size: limit,
+                    ..Default::default()
+                };
+                let resources = with_deadline(api.resources().list(request))
+                    .await?
+                    .resources;
+                resources
+                    .into_iter()
+                    .map(|view| (view.name, view.target))
+                    .collect()
             }
             Self::ResourcePaths => {
                 // Only the part after the group is a search term.
@@ -172,33 +209,53 @@ impl NameKind {
                     page_size: limit,
                     ..Default::default()
                 };
-                let resources = with_deadline(api.resources().list(request)).await?.resources;
+                let resources = with_deadline(api.resources().list(request))
+                    .await?
+                    .resources;
                 let path = |view: &v1::ResourceView| format!("{}/{}", view.group, view.name);
-                resources.into_iter().map(|view| (path(&view), view.target)).collect()
+                resources
+                    .into_iter()
+                    .map(|view| (path(&view), view.target))
+                    .collect()
             }
             Self::Callers => {
-                let callers =
-                    with_deadline(api.callers().list(v1::ListCallersRequest::default())).await?.callers;
-                callers.into_iter().map(|caller| (caller.name, caller.allow.join(", "))).collect()
+                let callers = with_deadline(api.callers().list(v1::ListCallersRequest::default()))
+                    .await?
+                    .callers;
+                callers
+                    .into_iter()
+                    .map(|caller| (caller.name, caller.allow.join(", ")))
+                    .collect()
             }
             Self::Users => {
-                let users = with_deadline(api.users().list(v1::ListUsersRequest::default())).await?.users;
-                let qualified = |user: v1::User| match (user.role().json_name(), user.customer + &user.group)
-                {
-                    (role, scope) if scope.is_empty() => (user.name, role),
-                    (role, scope) => (format!("{scope}/{}", user.name), role),
-                };
+                let users = with_deadline(api.users().list(v1::ListUsersRequest::default()))
+                    .await?
+                    .users;
+                let qualified =
+                    |user: v1::User| match (user.role().json_name(), user.customer + &user.group) {
+                        (role, scope) if scope.is_empty() => (user.name, role),
+                        (role, scope) => (format!("{scope}/{}", user.name), role),
+                    };
                 users.into_iter().map(qualified).collect()
             }
             Self::Secrets => {
-                let secrets =
-                    with_deadline(api.secrets().list(v1::ListSecretsRequest { group })).await?.secrets;
-                secrets.into_iter().map(|secret| (secret.name, String::new())).collect()
+                let secrets = with_deadline(api.secrets().list(v1::ListSecretsRequest { group }))
+                    .await?
+                    .secrets;
+                secrets
+                    .into_iter()
+                    .map(|secret| (secret.name, String::new()))
+                    .collect()
             }
             Self::Receivers => {
                 let receivers =
-                    with_deadline(api.notifications().list(v1::ListReceiversRequest {})).await?.receivers;
-                receivers.into_iter().map(|receiver| (receiver.name, receiver.destination)).collect()
+                    with_deadline(api.notifications().list(v1::ListReceiversRequest {}))
+                        .await?
+                        .receivers;
+                receivers
+                    .into_iter()
+                    .map(|receiver| (receiver.name, receiver.destination))
+                    .collect()
             }
         })
     }
@@ -212,25 +269,38 @@ impl TypedFlags {
         let mut known = Vec::new();
         let mut words = words.peekable();
         while let Some(word) = words.next() {
-            let Some(flag) = word.strip_prefix("--") else { continue };
-            let (name, value) =
-                flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
+            let Some(flag) = word.strip_prefix("--") else {
+                continue;
+            };
+            let (name, value) = flag
+                .split_once('=')
+                .map_or((flag, None), |(name, value)| (name, Some(value)));
             if !flags.contains(&name) {
                 continue;
             }
             let next = || words.next_if(|next| !next.starts_with('-'));
-            if let Some(value) = value.map(str::to_owned).or_else(next).filter(|value| !value.is_empty()) {
+            if let Some(value) = value
+                .map(str::to_owned)
+                .or_else(next)
+                .filter(|value| !value.is_empty())
+            {
                 known.push(format!("--{name}={value}"));
             }
         }
         let matches = command.try_get_matches_from(known);
-        matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_default()
+        matches
+            .and_then(|matches| Self::from_arg_matches(&matches))
+            .unwrap_or_default()
     }
 }
 
 /// Returns `CUSTOMER/GROUP`, or only the group's name if it has no customer.
 pub(crate) fn qualified_group_name(group: &v1::Group) -> String {
-    if group.customer.is_empty() { group.name.clone() } else { format!("{}/{}", group.customer, group.name) }
+    if group.customer.is_empty() {
+        group.name.clone()
+    } else {
+        format!("{}/{}", group.customer, group.name)
+    }
 }
 
 #[cfg(test)]
@@ -249,7 +319,10 @@ mod tests {
                 above = command.get_name();
                 command = command.find_subcommand(word).unwrap();
             }
-            let found = command.get_arguments().find(|known| known.get_id() == arg).unwrap();
+            let found = command
+                .get_arguments()
+                .find(|known| known.get_id() == arg)
+                .unwrap();
             NameKind::for_arg(above, command.get_name(), found)
         };
         for (line, names) in [
@@ -273,7 +346,10 @@ mod tests {
     fn flags_are_read_from_partial_line() {
         let typed = |line: &str| TypedFlags::from_words(line.split(' ').map(str::to_owned));
         let line = typed("warren agents drain --context prod --force --group=acme/site --api");
-        assert_eq!((line.api.context.as_deref(), line.group.as_deref()), (Some("prod"), Some("acme/site")));
+        assert_eq!(
+            (line.api.context.as_deref(), line.group.as_deref()),
+            (Some("prod"), Some("acme/site"))
+        );
         assert_eq!(typed("warren --group --context").group, None);
     }
 }

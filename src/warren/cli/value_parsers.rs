@@ -17,20 +17,26 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, InvalidValue> {
 }
 
 pub(crate) fn parse_nonzero_timeout(text: &str) -> Result<Duration, InvalidValue> {
-    parse_duration(text).filter(|timeout| !timeout.is_zero()).ok_or(INVALID_DURATION)
+    parse_duration(text)
+        .filter(|timeout| !timeout.is_zero())
+        .ok_or(INVALID_DURATION)
 }
 
 /// Parses a duration of one or more whole seconds.
 pub(crate) fn parse_lifetime(text: &str) -> Result<Duration, InvalidValue> {
     parse_duration(text)
         .filter(|lifetime| lifetime.as_secs() > 0 && lifetime.subsec_nanos() == 0)
-        .ok_or(InvalidValue("a duration of at least 1s in whole seconds, such as 30m, 1h or 7d"))
+        .ok_or(InvalidValue(
+            "a duration of at least 1s in whole seconds, such as 30m, 1h or 7d",
+        ))
 }
 
 /// Parses an RFC 3339 timestamp, or a duration that is counted back from now.
 pub(crate) fn parse_since(text: &str) -> Result<Timestamp, InvalidValue> {
     let since = match parse_duration(text) {
-        Some(ago) => SignedDuration::try_from(ago).and_then(|ago| Timestamp::now().checked_sub(ago)),
+        Some(ago) => {
+            SignedDuration::try_from(ago).and_then(|ago| Timestamp::now().checked_sub(ago))
+        }
         None => text.parse(),
     };
     since.map_err(|_| {
@@ -44,8 +50,14 @@ mod tests {
 
     #[test]
     fn since_accepts_timestamp_or_duration() {
-        assert_eq!(parse_since("1970-01-01T00:01:00Z").unwrap(), Timestamp::from_second(60).unwrap());
-        let hours = Timestamp::now().duration_since(parse_since("2h").unwrap()).as_secs().div_euclid(3_600);
+        assert_eq!(
+            parse_since("1970-01-01T00:01:00Z").unwrap(),
+            Timestamp::from_second(60).unwrap()
+        );
+        let hours = Timestamp::now()
+            .duration_since(parse_since("2h").unwrap())
+            .as_secs()
+            .div_euclid(3_600);
         assert!((1..=2).contains(&hours), "{hours}");
         assert!(parse_since("yesterday").is_err() && parse_since("99999999999999d").is_err());
     }

@@ -8,7 +8,8 @@ use clap::Parser;
 use windows_service::{
     define_windows_service,
     service::{
-        ServiceControl, ServiceControlAccept, ServiceExitCode, ServiceState, ServiceStatus, ServiceType,
+        ServiceControl, ServiceControlAccept, ServiceExitCode, ServiceState, ServiceStatus,
+        ServiceType,
     },
     service_control_handler::{self, ServiceControlHandlerResult, ServiceStatusHandle},
     service_dispatcher,
@@ -38,22 +39,31 @@ pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
         log_file::redirect_to(path)
             .with_context(|| format!("failed to open log file `{}`", path.display()))?;
     }
-    let Some(name) = &args.service else { return serve::agent(args) };
-    service_dispatcher::start(name, ffi_service_main)
-        .context("--service can only be used when the Windows Service Control Manager starts the process")
+    let Some(name) = &args.service else {
+        return serve::agent(args);
+    };
+    service_dispatcher::start(name, ffi_service_main).context(
+        "--service can only be used when the Windows Service Control Manager starts the process",
+    )
 }
 
 /// The service entry point, which the Service Control Manager calls on its own thread. Ignores `_arguments`
 /// and parses the process's command line instead.
 fn service_main(_arguments: Vec<OsString>) {
-    let Ok(Cli { command: CliCommand::Agent(agent), .. }) = Cli::try_parse_from(env::args_os()) else {
+    let Ok(Cli {
+        command: CliCommand::Agent(agent),
+        ..
+    }) = Cli::try_parse_from(env::args_os())
+    else {
         return;
     };
     let name = agent.run.service.clone().unwrap_or_default();
-    if let Err(error) =
-        service_control_handler::register(&name, handle_control).map(|handle| STATUS_HANDLE.set(handle))
+    if let Err(error) = service_control_handler::register(&name, handle_control)
+        .map(|handle| STATUS_HANDLE.set(handle))
     {
-        log_file::write_fatal_error(&format!("failed to register with the Service Control Manager: {error}"));
+        log_file::write_fatal_error(&format!(
+            "failed to register with the Service Control Manager: {error}"
+        ));
         process::exit(Exit::Failed as i32);
     }
     report_status(ServiceState::Running, ServiceExitCode::NO_ERROR);
@@ -66,7 +76,10 @@ fn service_main(_arguments: Vec<OsString>) {
         Exit::Success => report_status(ServiceState::Stopped, ServiceExitCode::NO_ERROR),
         // A restart would fail the same way, so stay stopped until an administrator intervenes.
         Exit::Usage | Exit::Refused => {
-            report_status(ServiceState::Stopped, ServiceExitCode::ServiceSpecific(exit as u32));
+            report_status(
+                ServiceState::Stopped,
+                ServiceExitCode::ServiceSpecific(exit as u32),
+            );
         }
         // Exit without reporting a status, so that the SCM restarts the service.
         exit => process::exit(exit as i32),
@@ -96,13 +109,24 @@ fn report_status(state: ServiceState, exit_code: ServiceExitCode) {
     let status = ServiceStatus {
         service_type: ServiceType::OWN_PROCESS,
         current_state: state,
-        controls_accepted: if running { accepted } else { ServiceControlAccept::empty() },
+        controls_accepted: if running {
+            accepted
+        } else {
+            ServiceControlAccept::empty()
+        },
         exit_code,
         checkpoint: 0,
-        wait_hint: if state == ServiceState::StopPending { STOP_TIMEOUT } else { Duration::ZERO },
+        wait_hint: if state == ServiceState::StopPending {
+            STOP_TIMEOUT
+        } else {
+            Duration::ZERO
+        },
         process_id: None,
     };
-    if let Some(Err(error)) = STATUS_HANDLE.get().map(|handle| handle.set_service_status(status)) {
+    if let Some(Err(error)) = STATUS_HANDLE
+        .get()
+        .map(|handle| handle.set_service_status(status))
+    {
         tracing::error!(%error, "failed to report status to the Service Control Manager");
     }
 }

@@ -65,16 +65,23 @@ impl ConnectionArgs {
 
     /// Returns the gateway's URL, if one is configured.
     pub(crate) fn url(&self) -> anyhow::Result<Option<String>> {
-        let context =
-            self.resolve(|name| env::var(name).ok(), || ContextFile::load(&context_file::path()?))?;
+        let context = self.resolve(
+            |name| env::var(name).ok(),
+            || ContextFile::load(&context_file::path()?),
+        )?;
         Ok(Some(context.api).filter(|api| !api.is_empty()))
     }
 
     pub(crate) fn connection_config(&self) -> anyhow::Result<ConnectionConfig> {
-        let SavedContext { api, token, ca } =
-            self.resolve(|name| env::var(name).ok(), || ContextFile::load(&context_file::path()?))?;
-        let missing = "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
-        let api = Some(api).filter(|api| !api.is_empty()).ok_or_else(|| CliError::usage(missing))?;
+        let SavedContext { api, token, ca } = self.resolve(
+            |name| env::var(name).ok(),
+            || ContextFile::load(&context_file::path()?),
+        )?;
+        let missing =
+            "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
+        let api = Some(api)
+            .filter(|api| !api.is_empty())
+            .ok_or_else(|| CliError::usage(missing))?;
         let token = token.ok_or_else(|| {
             CliError::usage(format!(
                 "no token configured for {api}; run `warren login`, pass --token, or set WARREN_TOKEN (the initial admin token is in admin.token in the gateway's data directory)"
@@ -103,16 +110,24 @@ impl ConnectionArgs {
         if self.context.is_none() && self.api.is_some() && self.token.is_some() {
             return Ok(explicit);
         }
-        let Some(stored) = load()?.select(self.context.as_deref())?.cloned() else { return Ok(explicit) };
+        let Some(stored) = load()?.select(self.context.as_deref())?.cloned() else {
+            return Ok(explicit);
+        };
         if self.context.is_none() {
             // Never send a saved token to a gateway other than the one it was saved for.
             let is_other_gateway = self.api.as_ref().is_some_and(|api| *api != stored.api);
-            return Ok(if is_other_gateway { explicit } else { explicit.with_fallback(stored) });
+            return Ok(if is_other_gateway {
+                explicit
+            } else {
+                explicit.with_fallback(stored)
+            });
         }
         // clap fills in missing flags from the environment, so treat a value that equals its variable as not
         // passed.
         let from_flags = |name: &str, value: &Option<String>| {
-            value.clone().filter(|value| environment(name).as_ref() != Some(value))
+            value
+                .clone()
+                .filter(|value| environment(name).as_ref() != Some(value))
         };
         let ca = self.ca.as_ref().map(|path| path.display().to_string());
         let from_flags = SavedContext {
@@ -127,8 +142,16 @@ impl ConnectionArgs {
 impl SavedContext {
     /// Fills in missing values from `other`.
     fn with_fallback(self, other: Self) -> Self {
-        let api = if self.api.is_empty() { other.api } else { self.api };
-        Self { api, token: self.token.or(other.token), ca: self.ca.or(other.ca) }
+        let api = if self.api.is_empty() {
+            other.api
+        } else {
+            self.api
+        };
+        Self {
+            api,
+            token: self.token.or(other.token),
+            ca: self.ca.or(other.ca),
+        }
     }
 }
 
@@ -141,7 +164,9 @@ impl ConnectionConfig {
             ))
         };
         let uri: Uri = api.parse().map_err(|error| invalid().with_source(error))?;
-        let host = uri.host().map(|host| host.trim_matches(['[', ']']).to_owned());
+        let host = uri
+            .host()
+            .map(|host| host.trim_matches(['[', ']']).to_owned());
         let host = host.filter(|host| !host.is_empty()).ok_or_else(invalid)?;
         if !matches!(uri.scheme_str(), Some("https" | "wss")) || !matches!(uri.path(), "" | "/") {
             return Err(invalid());
@@ -170,11 +195,20 @@ impl ConnectionConfig {
     /// Reads the token again. Returns `None` if it cannot be replaced, or if its file is empty or unreadable,
     /// as it is while a shell redirects to it.
     pub(crate) fn reread_token(&self) -> Option<String> {
-        let Some(name) = &self.token_context else { return reread_token_file(&self.token_source) };
-        let saved = ContextFile::load(&context_file::path().ok()?).ok()?.contexts.remove(name)?;
+        let Some(name) = &self.token_context else {
+            return reread_token_file(&self.token_source);
+        };
+        let saved = ContextFile::load(&context_file::path().ok()?)
+            .ok()?
+            .contexts
+            .remove(name)?;
         // Never send a saved token to a gateway other than the one it was saved for.
         let source = saved.token.filter(|_| saved.api == self.api)?;
-        if source.starts_with('@') { reread_token_file(&source) } else { Some(source.trim().to_owned()) }
+        if source.starts_with('@') {
+            reread_token_file(&source)
+        } else {
+            Some(source.trim().to_owned())
+        }
     }
 
     /// Returns `host:port`, with an IPv6 address in brackets.
@@ -189,25 +223,31 @@ impl ConnectionConfig {
 
 /// Returns whether `source` is `@FILE` for a file that can be read more than once, unlike a pipe.
 fn is_regular_token_file(source: &str) -> bool {
-    source.strip_prefix('@').is_some_and(|path| Path::new(path).is_file())
+    source
+        .strip_prefix('@')
+        .is_some_and(|path| Path::new(path).is_file())
 }
 
 fn reread_token_file(source: &str) -> Option<String> {
-    is_regular_token_file(source).then(|| resolve_token(source).ok()).flatten()
+    is_regular_token_file(source)
+        .then(|| resolve_token(source).ok())
+        .flatten()
 }
 
 /// Returns the token in `text`, or reads it from the file if `text` is `@FILE`.
 pub(crate) fn resolve_token(text: &str) -> Result<String, CliError> {
     let Some(path) = text.strip_prefix('@') else {
         if Path::new(text).is_file() {
-            let message = format!("`{text}` is a file, not a token; use @{text} to read the token from it");
+            let message =
+                format!("`{text}` is a file, not a token; use @{text} to read the token from it");
             return Err(CliError::usage(message));
         }
         return Ok(text.trim().to_owned());
     };
     let content = text_file::read(path).map_err(|error| {
         // With a shared store, only the gateway that started first has this file.
-        let hint = if path.ends_with("admin.token") && error.kind() == std::io::ErrorKind::NotFound {
+        let hint = if path.ends_with("admin.token") && error.kind() == std::io::ErrorKind::NotFound
+        {
             " (on a gateway, `warren gateway --new-admin-token` creates a new one)"
         } else {
             ""
@@ -228,21 +268,42 @@ mod tests {
     fn gateway_url_is_parsed() {
         let access = |api| ConnectionConfig::new(api, "t", None);
         assert_eq!(access("https://gw").unwrap().authority(), "gw:443");
-        assert_eq!(access("https://[::1]:8443/").unwrap().authority(), "[::1]:8443");
+        assert_eq!(
+            access("https://[::1]:8443/").unwrap().authority(),
+            "[::1]:8443"
+        );
         assert!(access("wss://gw").unwrap().is_websocket);
-        for invalid in ["ws://gw", "gw:443", "http://gw", "https://", "https://gw/path", ""] {
+        for invalid in [
+            "ws://gw",
+            "gw:443",
+            "http://gw",
+            "https://",
+            "https://gw/path",
+            "",
+        ] {
             let message = access(invalid).unwrap_err().to_string();
-            assert!(message.contains("invalid gateway URL"), "{invalid}: {message}");
+            assert!(
+                message.contains("invalid gateway URL"),
+                "{invalid}: {message}"
+            );
         }
     }
 
     /// Returns the resolved URL and token, with `WARREN_API=https://env` and `WARREN_TOKEN=env` set.
     fn resolved(explicit: ConnectionArgs) -> (String, Option<String>) {
-        let context =
-            |api: &str, token: &str| SavedContext { api: api.into(), token: Some(token.into()), ca: None };
-        let contexts =
-            [("a".to_owned(), context("https://a", "ta")), ("b".to_owned(), context("https://b", "tb"))];
-        let contexts = ContextFile { current: Some("a".into()), contexts: contexts.into() };
+        let context = |api: &str, token: &str| SavedContext {
+            api: api.into(),
+            token: Some(token.into()),
+            ca: None,
+        };
+        let contexts = [
+            ("a".to_owned(), context("https://a", "ta")),
+            ("b".to_owned(), context("https://b", "tb")),
+        ];
+        let contexts = ContextFile {
+            current: Some("a".into()),
+            contexts: contexts.into(),
+        };
         let environment = |name: &str| match name {
             "WARREN_API" => Some("https://env".to_owned()),
             "WARREN_TOKEN" => Some("env".to_owned()),
@@ -254,23 +315,43 @@ mod tests {
 
     fn args(api: Option<&str>, token: Option<&str>, context: Option<&str>) -> ConnectionArgs {
         let text = |text: Option<&str>| text.map(str::to_owned);
-        ConnectionArgs { api: text(api), token: text(token), ca: None, context: text(context) }
+        ConnectionArgs {
+            api: text(api),
+            token: text(token),
+            ca: None,
+            context: text(context),
+        }
     }
 
     #[test]
     fn named_context_overrides_environment_but_not_flags() {
         let environment = |context| resolved(args(Some("https://env"), Some("env"), context));
-        assert_eq!(environment(None), ("https://env".into(), Some("env".into())));
-        assert_eq!(environment(Some("b")), ("https://b".into(), Some("tb".into())));
+        assert_eq!(
+            environment(None),
+            ("https://env".into(), Some("env".into()))
+        );
+        assert_eq!(
+            environment(Some("b")),
+            ("https://b".into(), Some("tb".into()))
+        );
         let from_flags = resolved(args(Some("https://env"), Some("mine"), Some("b")));
         assert_eq!(from_flags, ("https://b".into(), Some("mine".into())));
     }
 
     #[test]
     fn saved_token_is_sent_only_to_its_gateway() {
-        assert_eq!(resolved(args(None, None, None)), ("https://a".into(), Some("ta".into())));
-        assert_eq!(resolved(args(Some("https://a"), None, None)), ("https://a".into(), Some("ta".into())));
-        assert_eq!(resolved(args(Some("https://other"), None, None)), ("https://other".into(), None));
+        assert_eq!(
+            resolved(args(None, None, None)),
+            ("https://a".into(), Some("ta".into()))
+        );
+        assert_eq!(
+            resolved(args(Some("https://a"), None, None)),
+            ("https://a".into(), Some("ta".into()))
+        );
+        assert_eq!(
+            resolved(args(Some("https://other"), None, None)),
+            ("https://other".into(), None)
+        );
     }
 
     #[test]
@@ -278,9 +359,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.token");
         std::fs::write(&path, "wrn_abc\n").unwrap();
-        assert_eq!(resolve_token(&format!("@{}", path.display())).unwrap(), "wrn_abc");
+        assert_eq!(
+            resolve_token(&format!("@{}", path.display())).unwrap(),
+            "wrn_abc"
+        );
         assert_eq!(resolve_token("wrn_x").unwrap(), "wrn_x");
         std::fs::write(&path, "\n").unwrap();
-        assert!(resolve_token(&format!("@{}", path.display())).unwrap_err().to_string().contains("is empty"));
+        assert!(
+            resolve_token(&format!("@{}", path.display()))
+                .unwrap_err()
+                .to_string()
+                .contains("is empty")
+        );
     }
 }

@@ -9,7 +9,9 @@ use std::{
 
 use anyhow::Context as _;
 use serde::Serialize;
-use warren_core::settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
+use warren_core::settings::config_reader::{
+    ConfigError, ProblemCollector, SectionReader, parse_yaml,
+};
 use warren_identity::owner_only_file;
 use warren_net::text_file;
 
@@ -58,7 +60,10 @@ impl ContextFile {
         let read = |(name, value)| {
             let mut fields = SectionReader::at_path(format!("contexts.{name}"), value, &problems);
             if !fields.has("api") {
-                fields.report("api", "must be set to the gateway URL, such as https://gateway.example.com");
+                fields.report(
+                    "api",
+                    "must be set to the gateway URL, such as https://gateway.example.com",
+                );
             }
             let api = fields.string("api").unwrap_or_default();
             let token = fields.string("token");
@@ -66,7 +71,12 @@ impl ContextFile {
             fields.finish();
             (name, SavedContext { api, token, ca })
         };
-        let contexts = root.section("contexts").entries().into_iter().map(read).collect();
+        let contexts = root
+            .section("contexts")
+            .entries()
+            .into_iter()
+            .map(read)
+            .collect();
         root.finish();
         problems
             .into_result(origin, Self { current, contexts })
@@ -76,7 +86,8 @@ impl ContextFile {
     /// Atomically replaces the file, creating its directory if necessary.
     pub(crate) fn save(&self, path: &Path) -> anyhow::Result<()> {
         let dir = path.parent().unwrap_or(Path::new("."));
-        fs::create_dir_all(dir).with_context(|| format!("failed to create directory `{}`", dir.display()))?;
+        fs::create_dir_all(dir)
+            .with_context(|| format!("failed to create directory `{}`", dir.display()))?;
         let text = serde_saphyr::to_string(self).context("failed to serialize the context file")?;
         owner_only_file::write_private(path, text.as_bytes())?;
         Ok(())
@@ -85,8 +96,16 @@ impl ContextFile {
     /// Returns the context called `name`, or else the current one, if any. Fails if that context does not
     /// exist.
     pub(crate) fn select(&self, name: Option<&str>) -> Result<Option<&SavedContext>, CliError> {
-        let Some(name) = name.or(self.current.as_deref()) else { return Ok(None) };
-        let available = || self.contexts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let Some(name) = name.or(self.current.as_deref()) else {
+            return Ok(None);
+        };
+        let available = || {
+            self.contexts
+                .keys()
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         match self.contexts.get(name) {
             Some(context) => Ok(Some(context)),
             None if self.contexts.is_empty() => Err(CliError::usage(format!(
@@ -102,7 +121,11 @@ impl ContextFile {
 
 /// Returns the path of the context file.
 pub(crate) fn path() -> Result<PathBuf, CliError> {
-    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let variable = |name| {
+        env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
     let dir = variable("XDG_CONFIG_HOME")
         .or_else(|| variable("APPDATA").filter(|_| cfg!(windows)))
         .or_else(|| variable("HOME").map(|home| home.join(".config")));
@@ -121,10 +144,19 @@ mod tests {
     use super::*;
 
     fn two_contexts() -> ContextFile {
-        let context = |api: &str| SavedContext { api: api.into(), token: Some("@/t".into()), ca: None };
-        let contexts =
-            BTreeMap::from([("a".into(), context("https://a")), ("b".into(), context("https://b"))]);
-        ContextFile { current: Some("b".into()), contexts }
+        let context = |api: &str| SavedContext {
+            api: api.into(),
+            token: Some("@/t".into()),
+            ca: None,
+        };
+        let contexts = BTreeMap::from([
+            ("a".into(), context("https://a")),
+            ("b".into(), context("https://b")),
+        ]);
+        ContextFile {
+            current: Some("b".into()),
+            contexts,
+        }
     }
 
     #[test]
@@ -134,13 +166,19 @@ mod tests {
         assert_eq!(ContextFile::load(&path).unwrap(), ContextFile::default());
         two_contexts().save(&path).unwrap();
         assert_eq!(ContextFile::load(&path).unwrap(), two_contexts());
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
     }
 
     #[test]
     fn named_context_overrides_current() {
         let contexts = two_contexts();
-        assert_eq!(contexts.select(Some("a")).unwrap().unwrap().api, "https://a");
+        assert_eq!(
+            contexts.select(Some("a")).unwrap().unwrap().api,
+            "https://a"
+        );
         assert_eq!(contexts.select(None).unwrap().unwrap().api, "https://b");
         assert_eq!(ContextFile::default().select(None).unwrap(), None);
         let message = contexts.select(Some("c")).unwrap_err().to_string();
@@ -149,8 +187,10 @@ mod tests {
 
     #[test]
     fn misspelled_key_is_reported_with_its_line_and_without_the_token() {
-        let error =
-            ContextFile::parse("config.yaml", "contexts:\n  a:\n    api: https://a\n    tokn: hush\n");
+        let error = ContextFile::parse(
+            "config.yaml",
+            "contexts:\n  a:\n    api: https://a\n    tokn: hush\n",
+        );
         assert_eq!(
             error.unwrap_err().to_string(),
             "config.yaml: 1 error\n  line 4: contexts.a.tokn: unknown key, did you mean `token`?"

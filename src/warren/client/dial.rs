@@ -42,23 +42,33 @@ impl GatewayDialer {
         let unusable = |error| CliError::usage("failed to configure TLS").with_source(error);
         let trust = TrustStore::new(load_roots(config)?).map_err(unusable)?;
         let mut tls = tls::agent_client_config(trust.clone(), None, &[]).map_err(unusable)?;
-        Arc::make_mut(&mut tls).dangerous().set_certificate_verifier(match config.is_websocket {
-            true => trust.internal_server_verifier(),
-            false => with_self_signed_roots(trust.server_verifier(), trust.roots()),
-        });
+        Arc::make_mut(&mut tls)
+            .dangerous()
+            .set_certificate_verifier(match config.is_websocket {
+                true => trust.internal_server_verifier(),
+                false => with_self_signed_roots(trust.server_verifier(), trust.roots()),
+            });
         let tls = match config.is_websocket {
             true => DialTls::for_websocket(tls, trust.roots().roots.clone()),
             false => tls.into(),
         };
         let selected = proxy_from_environment(config)?;
-        let proxy = selected.as_ref().map(|(variable, proxy)| (*variable, proxy.to_string()));
+        let proxy = selected
+            .as_ref()
+            .map(|(variable, proxy)| (*variable, proxy.to_string()));
         let connector: Arc<dyn Connector> = match selected {
             Some((_, proxy)) => {
                 Arc::new(ViaProxy::new(proxy, Vec::new()).with_cas(trust.third_party_roots()))
             }
             None => Arc::new(Direct),
         };
-        Ok(Self { api: config.api.clone(), tls, connector, proxy, has_ca: config.ca.is_some() })
+        Ok(Self {
+            api: config.api.clone(),
+            tls,
+            connector,
+            proxy,
+            has_ca: config.ca.is_some(),
+        })
     }
 
     /// Dials once and returns a connector that yields this connection first and dials new ones afterward.
@@ -79,43 +89,62 @@ impl GatewayDialer {
 
     async fn dial_api(&self) -> Result<GatewayStream, CliError> {
         let dialed = dial_grpc(&self.api, self.tls.clone(), self.connector.as_ref()).await;
-        dialed.map(TokioIo::new).map_err(|error| self.explain_error(error))
+        dialed
+            .map(TokioIo::new)
+            .map_err(|error| self.explain_error(error))
     }
 
     /// Converts a failure to dial. Only the gateway's own rejection of the token exits as refused.
     pub(crate) fn explain_error(&self, error: DialError) -> CliError {
         const CHECK_URL: &str = "check the URL and that the gateway is running";
         match error {
-            DialError::Rejected { status: 401 | 403, body, .. } => CliError::new(Exit::Refused, body),
+            DialError::Rejected {
+                status: 401 | 403,
+                body,
+                ..
+            } => CliError::new(Exit::Refused, body),
             DialError::Proxy(_) => {
-                let variable = self.proxy.as_ref().map_or(PROXY_VARIABLE, |(variable, _)| *variable);
-                let hint = format!("the proxy is set by {variable}; to bypass it, set {PROXY_VARIABLE}=none");
+                let variable = self
+                    .proxy
+                    .as_ref()
+                    .map_or(PROXY_VARIABLE, |(variable, _)| *variable);
+                let hint = format!(
+                    "the proxy is set by {variable}; to bypass it, set {PROXY_VARIABLE}=none"
+                );
                 self.unreachable(&hint).with_source(error)
             }
-            DialError::Timeout { .. } => {
-                self.unreachable("timed out; check the URL and your firewall rules").with_source(error)
-            }
+            DialError::Timeout { .. } => self
+                .unreachable("timed out; check the URL and your firewall rules")
+                .with_source(error),
             // Drop the source error, which only repeats the message.
             DialError::Refused { .. } => self.unreachable(CHECK_URL).with_source(error.to_string()),
             DialError::Dns { .. } | DialError::Connect { .. } => self
-                .unreachable(&format!("{CHECK_URL}; if this host needs a proxy, set HTTPS_PROXY"))
+                .unreachable(&format!(
+                    "{CHECK_URL}; if this host needs a proxy, set HTTPS_PROXY"
+                ))
                 .with_source(error),
-            DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
-                self.unreachable(untrusted_ca_hint(self.has_ca))
-            }
-            DialError::Tls { failure: failure @ TlsFailure::WrongName { .. }, .. } => {
-                self.unreachable(&format!("{failure}; check the URL"))
-            }
+            DialError::Tls {
+                failure: TlsFailure::UnknownIssuer,
+                ..
+            } => self.unreachable(untrusted_ca_hint(self.has_ca)),
+            DialError::Tls {
+                failure: failure @ TlsFailure::WrongName { .. },
+                ..
+            } => self.unreachable(&format!("{failure}; check the URL")),
             DialError::Tls {
                 failure: failure @ (TlsFailure::Expired(_) | TlsFailure::NotYetValid(_)),
                 ..
             } => self.unreachable(&failure.to_string()),
             DialError::Tls { .. } => {
                 let through_proxy = self.proxy.as_ref().map(|(variable, proxy)| {
-                    format!(", and that proxy {proxy}, which is set by {variable}, does not block it")
+                    format!(
+                        ", and that proxy {proxy}, which is set by {variable}, does not block it"
+                    )
                 });
-                let hint = "TLS 1.3 handshake failed; check that the URL points to a Warren gateway";
-                self.unreachable(&format!("{hint}{}", through_proxy.unwrap_or_default())).with_source(error)
+                let hint =
+                    "TLS 1.3 handshake failed; check that the URL points to a Warren gateway";
+                self.unreachable(&format!("{hint}{}", through_proxy.unwrap_or_default()))
+                    .with_source(error)
             }
             error => self.unreachable("").with_source(error),
         }
@@ -123,33 +152,53 @@ impl GatewayDialer {
 
     /// Returns the error for a failed connection. `hint` may be empty.
     pub(crate) fn unreachable(&self, hint: &str) -> CliError {
-        let hint = if hint.is_empty() { String::new() } else { format!(" ({hint})") };
-        CliError::unreachable(format!("failed to connect to the gateway at {}{hint}", self.api))
+        let hint = if hint.is_empty() {
+            String::new()
+        } else {
+            format!(" ({hint})")
+        };
+        CliError::unreachable(format!(
+            "failed to connect to the gateway at {}{hint}",
+            self.api
+        ))
     }
 }
 
 fn load_roots(config: &ConnectionConfig) -> Result<rustls::RootCertStore, CliError> {
     let Some(path) = &config.ca else {
         return tls::native_roots().map_err(|error| {
-            CliError::usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)")
-                .with_source(error)
+            CliError::usage(
+                "failed to load the system trust store (pass --ca FILE or set WARREN_CA)",
+            )
+            .with_source(error)
         });
     };
-    let unreadable = || CliError::usage(format!("failed to load CA certificate `{}`", path.display()));
+    let unreadable = || {
+        CliError::usage(format!(
+            "failed to load CA certificate `{}`",
+            path.display()
+        ))
+    };
     let pem = text_file::read(path).map_err(|error| unreadable().with_source(error))?;
     tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))
 }
 
 /// Returns the proxy for this gateway and the variable that names it. The rules are the same as an agent's.
-fn proxy_from_environment(config: &ConnectionConfig) -> Result<Option<(&'static str, Proxy)>, CliError> {
-    let explicit = env::var(PROXY_VARIABLE).ok().filter(|url| !url.trim().is_empty());
+fn proxy_from_environment(
+    config: &ConnectionConfig,
+) -> Result<Option<(&'static str, Proxy)>, CliError> {
+    let explicit = env::var(PROXY_VARIABLE)
+        .ok()
+        .filter(|url| !url.trim().is_empty());
     let named = explicit
         .map(|url| (PROXY_VARIABLE, url))
         .or_else(|| proxy_env::proxy_url_for(&config.host, config.port));
-    let Some((variable, url)) = named.filter(|(_, url)| !config.is_direct && url.trim() != "none") else {
+    let Some((variable, url)) = named.filter(|(_, url)| !config.is_direct && url.trim() != "none")
+    else {
         return Ok(None);
     };
-    let proxy = Proxy::parse(&url, None).map_err(|error| CliError::usage(format!("{variable}: {error}")))?;
+    let proxy = Proxy::parse(&url, None)
+        .map_err(|error| CliError::usage(format!("{variable}: {error}")))?;
     Ok(Some((variable, proxy)))
 }
 
@@ -174,10 +223,16 @@ mod tests {
         let authority =
             warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
         std::fs::write(&ca, authority.bundle_pem()).unwrap();
-        let mut config = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
+        let mut config =
+            ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
         config.is_direct = true;
-        let error = super::super::AdminClient::connect(&config).await.unwrap_err();
-        (error.exit_code(), format!("{:#}", anyhow::Error::new(error)))
+        let error = super::super::AdminClient::connect(&config)
+            .await
+            .unwrap_err();
+        (
+            error.exit_code(),
+            format!("{:#}", anyhow::Error::new(error)),
+        )
     }
 
     #[tokio::test]

@@ -28,7 +28,12 @@ impl RpcError {
     /// Creates the error for a gateway that did not respond within `waited`.
     pub(crate) fn timed_out(waited: Duration) -> Self {
         let message = format!("the gateway did not respond within {}s", waited.as_secs());
-        Self { code: Code::DeadlineExceeded, reason: String::new(), message, source: None }
+        Self {
+            code: Code::DeadlineExceeded,
+            reason: String::new(),
+            message,
+            source: None,
+        }
     }
 
     /// Returns the message without the reason code and the hint.
@@ -43,18 +48,33 @@ impl RpcError {
 
 impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
-        let reason = status.metadata().get(REASON_METADATA_KEY).and_then(|value| value.to_str().ok());
+        let reason = status
+            .metadata()
+            .get(REASON_METADATA_KEY)
+            .and_then(|value| value.to_str().ok());
         let reason = reason.unwrap_or_default().to_owned();
         // The outer layers of a transport error only repeat its root cause, in debug format.
-        let cause = successors(status.source(), |&error| error.source()).last().filter(|_| reason.is_empty());
+        let cause = successors(status.source(), |&error| error.source())
+            .last()
+            .filter(|_| reason.is_empty());
         let message = match (cause, status.message()) {
-            (Some(cause), _) if cause.is::<TimeoutExpired>() => "the gateway did not respond".to_owned(),
+            (Some(cause), _) if cause.is::<TimeoutExpired>() => {
+                "the gateway did not respond".to_owned()
+            }
             (Some(_), _) => "lost the connection to the gateway before it responded".to_owned(),
-            (None, "") => format!("the gateway returned an error: {}", status.code().description()),
+            (None, "") => format!(
+                "the gateway returned an error: {}",
+                status.code().description()
+            ),
             (None, message) => message.to_owned(),
         };
         let source = cause.map(|cause| Box::<dyn Error + Send + Sync>::from(cause.to_string()));
-        Self { code: status.code(), reason, message, source }
+        Self {
+            code: status.code(),
+            reason,
+            message,
+            source,
+        }
     }
 }
 
@@ -118,7 +138,9 @@ mod tests {
 
     fn with_reason(code: Code, reason: &'static str) -> RpcError {
         let mut status = Status::new(code, "the group has no quorum");
-        status.metadata_mut().insert(REASON_METADATA_KEY, reason.parse().unwrap());
+        status
+            .metadata_mut()
+            .insert(REASON_METADATA_KEY, reason.parse().unwrap());
         RpcError::from(status)
     }
 
@@ -136,13 +158,22 @@ mod tests {
             (Code::AlreadyExists, Exit::Failed),
             (Code::Internal, Exit::Failed),
         ] {
-            assert_eq!(RpcError::from(Status::new(code, "x")).exit_code(), exit, "{code:?}");
+            assert_eq!(
+                RpcError::from(Status::new(code, "x")).exit_code(),
+                exit,
+                "{code:?}"
+            );
         }
     }
 
     #[test]
     fn no_quorum_exits_as_refused_for_any_status() {
-        for code in [Code::Unavailable, Code::Aborted, Code::FailedPrecondition, Code::DeadlineExceeded] {
+        for code in [
+            Code::Unavailable,
+            Code::Aborted,
+            Code::FailedPrecondition,
+            Code::DeadlineExceeded,
+        ] {
             let error = with_reason(code, "no_quorum");
             assert_eq!(error.exit_code(), Exit::Refused);
             assert_eq!(
@@ -155,9 +186,14 @@ mod tests {
     #[test]
     fn message_includes_reason_and_hint() {
         let mut status = Status::new(Code::NotFound, "group `x` not found");
-        status.metadata_mut().insert(REASON_METADATA_KEY, "unknown_group".parse().unwrap());
+        status
+            .metadata_mut()
+            .insert(REASON_METADATA_KEY, "unknown_group".parse().unwrap());
         let message = RpcError::from(status).to_string();
-        assert_eq!(message, "group `x` not found (unknown_group); see `warren groups list`");
+        assert_eq!(
+            message,
+            "group `x` not found (unknown_group); see `warren groups list`"
+        );
     }
 
     #[test]
@@ -167,14 +203,23 @@ mod tests {
             ("group_has_agents", "--force"),
             ("caller_exists", "`warren callers rotate`"),
         ] {
-            assert!(with_reason(Code::FailedPrecondition, reason).to_string().contains(hint), "{reason}");
+            assert!(
+                with_reason(Code::FailedPrecondition, reason)
+                    .to_string()
+                    .contains(hint),
+                "{reason}"
+            );
         }
     }
 
     #[test]
     fn last_agent_errors_suggest_force() {
         for reason in ["last_healthy_agent", "last_agent_for_resource"] {
-            assert!(with_reason(Code::FailedPrecondition, reason).to_string().contains("--force"));
+            assert!(
+                with_reason(Code::FailedPrecondition, reason)
+                    .to_string()
+                    .contains("--force")
+            );
         }
     }
 
@@ -187,6 +232,9 @@ mod tests {
         let expired = RpcError::from(Status::from_error(Box::new(TimeoutExpired(()))));
         assert_eq!(expired.to_string(), "the gateway did not respond");
         assert_eq!(expired.exit_code(), Exit::Unreachable);
-        assert_eq!(RpcError::timed_out(Duration::from_secs(10)).exit_code(), Exit::Unreachable);
+        assert_eq!(
+            RpcError::timed_out(Duration::from_secs(10)).exit_code(),
+            Exit::Unreachable
+        );
     }
 }

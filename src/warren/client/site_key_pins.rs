@@ -47,10 +47,16 @@ impl SiteKeyPin {
 impl SiteKeyPins {
     pub(crate) fn load() -> anyhow::Result<Self> {
         let path = context_file::path()?.with_file_name("site-keys.yaml");
-        let read_error =
-            || CliError::usage(format!("failed to read pinned site keys from `{}`", path.display()));
+        let read_error = || {
+            CliError::usage(format!(
+                "failed to read pinned site keys from `{}`",
+                path.display()
+            ))
+        };
         let groups = match text_file::read(&path) {
-            Ok(text) => serde_saphyr::from_str(&text).map_err(|error| read_error().with_source(error))?,
+            Ok(text) => {
+                serde_saphyr::from_str(&text).map_err(|error| read_error().with_source(error))?
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(read_error().with_source(error).into()),
         };
@@ -61,7 +67,13 @@ impl SiteKeyPins {
         match self.groups.get(group) {
             Some(pinned) if pinned == pin => PinStatus::Confirmed,
             Some(_) => PinStatus::Changed,
-            None if self.groups.values().any(|pinned| pinned.conflicts_with(pin)) => PinStatus::Changed,
+            None if self
+                .groups
+                .values()
+                .any(|pinned| pinned.conflicts_with(pin)) =>
+            {
+                PinStatus::Changed
+            }
             None => PinStatus::Unconfirmed,
         }
     }
@@ -78,7 +90,10 @@ impl SiteKeyPins {
             fs::create_dir_all(dir)
                 .with_context(|| format!("failed to create directory `{}`", dir.display()))?;
         }
-        owner_only_file::write_private(&self.path, serde_saphyr::to_string(&self.groups)?.as_bytes())?;
+        owner_only_file::write_private(
+            &self.path,
+            serde_saphyr::to_string(&self.groups)?.as_bytes(),
+        )?;
         Ok(())
     }
 }
@@ -88,11 +103,17 @@ mod tests {
     use super::*;
 
     fn pin(group_id: &str, public_key: &str) -> SiteKeyPin {
-        SiteKeyPin { group_id: group_id.to_owned(), public_key: public_key.to_owned() }
+        SiteKeyPin {
+            group_id: group_id.to_owned(),
+            public_key: public_key.to_owned(),
+        }
     }
 
     fn two_sites() -> SiteKeyPins {
-        let mut pins = SiteKeyPins { path: PathBuf::new(), groups: BTreeMap::new() };
+        let mut pins = SiteKeyPins {
+            path: PathBuf::new(),
+            groups: BTreeMap::new(),
+        };
         pins.insert("acme", pin("grp-a", "key-a"));
         pins.insert("other", pin("grp-b", "key-b"));
         pins
@@ -101,25 +122,47 @@ mod tests {
     #[test]
     fn changed_key_is_detected_under_any_spelling() {
         let pins = two_sites();
-        assert_eq!(pins.status("acme", &pin("grp-a", "key-a")), PinStatus::Confirmed);
+        assert_eq!(
+            pins.status("acme", &pin("grp-a", "key-a")),
+            PinStatus::Confirmed
+        );
         for spelling in ["acme", "grp-a", "customer/acme"] {
-            assert_eq!(pins.status(spelling, &pin("grp-a", "key-x")), PinStatus::Changed, "{spelling}");
+            assert_eq!(
+                pins.status(spelling, &pin("grp-a", "key-x")),
+                PinStatus::Changed,
+                "{spelling}"
+            );
         }
     }
 
     #[test]
     fn group_id_from_the_gateway_earns_no_trust() {
         let pins = two_sites();
-        assert_eq!(pins.status("acme", &pin("grp-x", "key-x")), PinStatus::Changed);
-        assert_eq!(pins.status("acme", &pin("grp-b", "key-b")), PinStatus::Changed);
-        assert_eq!(pins.status("customer/acme", &pin("grp-b", "key-b")), PinStatus::Unconfirmed);
+        assert_eq!(
+            pins.status("acme", &pin("grp-x", "key-x")),
+            PinStatus::Changed
+        );
+        assert_eq!(
+            pins.status("acme", &pin("grp-b", "key-b")),
+            PinStatus::Changed
+        );
+        assert_eq!(
+            pins.status("customer/acme", &pin("grp-b", "key-b")),
+            PinStatus::Unconfirmed
+        );
     }
 
     #[test]
     fn new_key_replaces_the_old_one_under_every_spelling() {
         let mut pins = two_sites();
         pins.insert("grp-a", pin("grp-a", "key-new"));
-        assert_eq!(pins.status("acme", &pin("grp-a", "key-a")), PinStatus::Changed);
-        assert_eq!(pins.status("other", &pin("grp-b", "key-b")), PinStatus::Confirmed);
+        assert_eq!(
+            pins.status("acme", &pin("grp-a", "key-a")),
+            PinStatus::Changed
+        );
+        assert_eq!(
+            pins.status("other", &pin("grp-b", "key-b")),
+            PinStatus::Confirmed
+        );
     }
 }

@@ -178,7 +178,10 @@ struct AgentLogPage<'a> {
     last_line: u64,
 }
 
-pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<AgentsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     match command.subcommand {
         AgentsCommand::List {
@@ -203,12 +206,19 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
             let response = with_deadline(api.agents().list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
 
-            format.show(&response.agents.into_iter().map(AgentView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .agents
+                    .into_iter()
+                    .map(AgentView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         AgentsCommand::Show(selector) => {
             let agent = selector.resolve_id(&api).await?;
-            format
-                .show(&AgentView::from(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?))
+            format.show(&AgentView::from(
+                with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?,
+            ))
         }
         AgentsCommand::Update { selector, metadata } => {
             let request = v1::UpdateAgentRequest {
@@ -217,22 +227,44 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,
             };
-            format.show(&AgentView::from(with_deadline(api.agents().update(request)).await?))
+            format.show(&AgentView::from(
+                with_deadline(api.agents().update(request)).await?,
+            ))
         }
-        AgentsCommand::Logs { selector, lines, follow, debug, level } => {
+        AgentsCommand::Logs {
+            selector,
+            lines,
+            follow,
+            debug,
+            level,
+        } => {
             let debug = debug || level >= Some(Level::DEBUG);
             let agent = selector.resolve_id(&api).await?;
-            let mut request = v1::GetAgentLogRequest { agent, after_line: 0, limit: lines, debug };
+            let mut request = v1::GetAgentLogRequest {
+                agent,
+                after_line: 0,
+                limit: lines,
+                debug,
+            };
             let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
             loop {
                 if level.is_some() {
                     // The level is the second field, after the timestamp. Lines without a level are shown.
                     log.lines.retain(|line| {
-                        line.split_whitespace().nth(1).and_then(|word| word.parse().ok()) <= level
+                        line.split_whitespace()
+                            .nth(1)
+                            .and_then(|word| word.parse().ok())
+                            <= level
                     });
                 }
                 if !format.is_table() {
-                    format.show_result(&AgentLogPage { lines: &log.lines, last_line: log.last_line }, "")?;
+                    format.show_result(
+                        &AgentLogPage {
+                            lines: &log.lines,
+                            last_line: log.last_line,
+                        },
+                        "",
+                    )?;
                 } else if !log.lines.is_empty() {
                     print(&log.lines.join("\n"))?;
                 }
@@ -254,17 +286,36 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
         }
         AgentsCommand::Approve(selector) => {
             let agent = selector.resolve_id(&api).await?;
-            with_deadline(api.agents().approve(v1::ApproveAgentRequest { agent: agent.clone() })).await?;
-            let message =
-                format_args!("Approved agent {}. It will join its group within 20 seconds.", selector.agent);
-            format.show_result(&ApprovedAgent { id: &agent, approved: true }, message)
+            with_deadline(api.agents().approve(v1::ApproveAgentRequest {
+                agent: agent.clone(),
+            }))
+            .await?;
+            let message = format_args!(
+                "Approved agent {}. It will join its group within 20 seconds.",
+                selector.agent
+            );
+            format.show_result(
+                &ApprovedAgent {
+                    id: &agent,
+                    approved: true,
+                },
+                message,
+            )
         }
         AgentsCommand::ClearClone(selector) => {
             let agent = selector.resolve_id(&api).await?;
-            with_deadline(api.agents().clear_clone(v1::ClearAgentCloneRequest { agent: agent.clone() }))
-                .await?;
+            with_deadline(api.agents().clear_clone(v1::ClearAgentCloneRequest {
+                agent: agent.clone(),
+            }))
+            .await?;
             let message = format_args!("Agent {} is no longer marked as cloned.", selector.agent);
-            format.show_result(&ClearedAgent { id: &agent, cloned: false }, message)
+            format.show_result(
+                &ClearedAgent {
+                    id: &agent,
+                    cloned: false,
+                },
+                message,
+            )
         }
         AgentsCommand::Enable(selector) => {
             set_admin_state(&api, selector, v1::AdminState::Enabled, false, format).await
@@ -272,26 +323,44 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
         AgentsCommand::Disable { selector, force } => {
             set_admin_state(&api, selector, v1::AdminState::Disabled, force, format).await
         }
-        AgentsCommand::Drain { selector, force, wait: true, timeout } => {
-            drain_and_wait(&api, &selector, force, timeout, format).await
-        }
-        AgentsCommand::Drain { selector, force, .. } => {
-            set_admin_state(&api, selector, v1::AdminState::Draining, force, format).await
-        }
+        AgentsCommand::Drain {
+            selector,
+            force,
+            wait: true,
+            timeout,
+        } => drain_and_wait(&api, &selector, force, timeout, format).await,
+        AgentsCommand::Drain {
+            selector, force, ..
+        } => set_admin_state(&api, selector, v1::AdminState::Draining, force, format).await,
         AgentsCommand::Weight { selector, weight } => {
             let agent = selector.resolve_id(&api).await?;
-            let request = v1::SetAgentWeightRequest { agent: agent.clone(), weight };
+            let request = v1::SetAgentWeightRequest {
+                agent: agent.clone(),
+                weight,
+            };
             let changed = with_deadline(api.agents().set_weight(request)).await?;
-            let changed = ChangeOutput { id: &agent, revision: changed.revision };
+            let changed = ChangeOutput {
+                id: &agent,
+                revision: changed.revision,
+            };
             let message = format!("Set the weight of agent {} to {weight}.", selector.agent);
             format.show_result(&changed, message)
         }
         AgentsCommand::Tier { selector, tier } => {
             let agent = selector.resolve_id(&api).await?;
-            let request = v1::SetAgentTierRequest { agent: agent.clone(), tier };
+            let request = v1::SetAgentTierRequest {
+                agent: agent.clone(),
+                tier,
+            };
             let changed = with_deadline(api.agents().set_tier(request)).await?;
-            let changed = ChangeOutput { id: &agent, revision: changed.revision };
-            format.show_result(&changed, format_args!("Moved agent {} to tier {tier}.", selector.agent))
+            let changed = ChangeOutput {
+                id: &agent,
+                revision: changed.revision,
+            };
+            format.show_result(
+                &changed,
+                format_args!("Moved agent {} to tier {tier}.", selector.agent),
+            )
         }
         AgentsCommand::Revoke { selector, force } => revoke(&api, &selector, force, format).await,
     }
@@ -305,7 +374,11 @@ async fn set_admin_state(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let agent = selector.resolve_id(api).await?;
-    let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state: state.into(), force };
+    let request = v1::SetAgentAdminStateRequest {
+        agent: agent.clone(),
+        admin_state: state.into(),
+        force,
+    };
     let changed = with_deadline(api.agents().set_admin_state(request)).await?;
     let message = match state {
         v1::AdminState::Draining => {
@@ -314,7 +387,10 @@ async fn set_admin_state(
         v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
         v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",
     };
-    let changed = ChangeOutput { id: &agent, revision: changed.revision };
+    let changed = ChangeOutput {
+        id: &agent,
+        revision: changed.revision,
+    };
     format.show_result(&changed, format_args!("Agent {} {message}", selector.agent))
 }
 
@@ -327,11 +403,27 @@ async fn drain_and_wait(
 ) -> anyhow::Result<()> {
     let agent = selector.resolve_id(api).await?;
     let admin_state = v1::AdminState::Draining.into();
-    let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state, force };
-    let revision = with_deadline(api.agents().set_admin_state(request)).await?.revision;
+    let request = v1::SetAgentAdminStateRequest {
+        agent: agent.clone(),
+        admin_state,
+        force,
+    };
+    let revision = with_deadline(api.agents().set_admin_state(request))
+        .await?
+        .revision;
     wait_drained::until_drained(api, &agent, &selector.agent, timeout).await?;
-    let message = format_args!("Agent {} is drained and has no open sessions.", selector.agent);
-    format.show_result(&DrainedAgent { id: &agent, revision, drained: true }, message)
+    let message = format_args!(
+        "Agent {} is drained and has no open sessions.",
+        selector.agent
+    );
+    format.show_result(
+        &DrainedAgent {
+            id: &agent,
+            revision,
+            drained: true,
+        },
+        message,
+    )
 }
 
 async fn revoke(
@@ -345,17 +437,33 @@ async fn revoke(
         Ok(id) if selector.group.is_none() => id.to_string(),
         _ => selector.resolve_id(api).await?,
     };
-    if !force && !confirm(format_args!("Permanently revoke agent {}? [y/N]", selector.agent), true)? {
+    if !force
+        && !confirm(
+            format_args!("Permanently revoke agent {}? [y/N]", selector.agent),
+            true,
+        )?
+    {
         return Err(CliError::usage("canceled; use --force to revoke without confirmation").into());
     }
-    let response =
-        with_deadline(api.agents().revoke(v1::RevokeAgentRequest { agent: agent.clone(), force })).await?;
+    let response = with_deadline(api.agents().revoke(v1::RevokeAgentRequest {
+        agent: agent.clone(),
+        force,
+    }))
+    .await?;
     let pending = Some(response.removal_error.as_str()).filter(|reason| !reason.is_empty());
     if let (true, Some(reason)) = (format.is_table(), pending) {
-        print_stderr(format_args!("warning: the agent has not been removed from its group yet: {reason}"));
-        print_stderr(format_args!("The gateway will keep trying to remove the agent."));
+        print_stderr(format_args!(
+            "warning: the agent has not been removed from its group yet: {reason}"
+        ));
+        print_stderr(format_args!(
+            "The gateway will keep trying to remove the agent."
+        ));
     }
-    let revoked = RevokedAgent { id: &agent, revoked: true, removal_error: pending };
+    let revoked = RevokedAgent {
+        id: &agent,
+        revoked: true,
+        removal_error: pending,
+    };
     format.show_result(&revoked, format_args!("Revoked agent {}.", selector.agent))
 }
 
@@ -364,21 +472,37 @@ impl AgentSelector {
     async fn resolve_id(&self, api: &AdminClient) -> anyhow::Result<String> {
         let Some(group) = &self.group else {
             let agent = self.agent.clone();
-            return Ok(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?.id);
+            return Ok(
+                with_deadline(api.agents().get(v1::GetAgentRequest { agent }))
+                    .await?
+                    .id,
+            );
         };
-        let request = v1::ListAgentsRequest { group: group.clone(), ..Default::default() };
+        let request = v1::ListAgentsRequest {
+            group: group.clone(),
+            ..Default::default()
+        };
         let response = with_deadline(api.agents().list(request)).await?;
         let ids = matching_agent_ids(&response.agents, &self.agent);
         let describe = |agent: &v1::Agent| {
             let last_seen = DisplayTime::from(agent.last_seen_time);
-            match (is_agent_online(agent.tunnels, &agent.conditions), last_seen.is_known()) {
-                (false, true) => format!("{} (offline, last seen {})", agent.id, last_seen.relative()),
+            match (
+                is_agent_online(agent.tunnels, &agent.conditions),
+                last_seen.is_known(),
+            ) {
+                (false, true) => {
+                    format!("{} (offline, last seen {})", agent.id, last_seen.relative())
+                }
                 (false, false) => format!("{} (offline, never connected)", agent.id),
                 _ => format!("{} (online)", agent.id),
             }
         };
-        let candidates: Vec<_> =
-            response.agents.iter().filter(|agent| ids.contains(&agent.id)).map(describe).collect();
+        let candidates: Vec<_> = response
+            .agents
+            .iter()
+            .filter(|agent| ids.contains(&agent.id))
+            .map(describe)
+            .collect();
         match ids.as_slice() {
             [id] => Ok(id.clone()),
             [] => anyhow::bail!("agent `{}` not found in group {group}", self.agent),
@@ -415,7 +539,12 @@ mod tests {
     use super::*;
 
     fn agent(id: &str, name: &str, status: v1::AgentStatus) -> v1::Agent {
-        v1::Agent { id: id.into(), name: name.into(), status: status.into(), ..Default::default() }
+        v1::Agent {
+            id: id.into(),
+            name: name.into(),
+            status: status.into(),
+            ..Default::default()
+        }
     }
 
     #[test]

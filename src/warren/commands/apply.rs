@@ -5,7 +5,9 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
-use warren_core::settings::config_reader::{ConfigError, ConfigProblem, ProblemLocation, parse_yaml};
+use warren_core::settings::config_reader::{
+    ConfigError, ConfigProblem, ProblemLocation, parse_yaml,
+};
 use warren_gateway::{list_external_sources, read_external_values};
 
 use super::config::document;
@@ -66,20 +68,40 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
     parse_yaml(&origin, &document)?;
     let directory = args.file.parent().unwrap_or(&args.file);
     let values = read_external_values(&list_external_sources(&document), directory);
-    let request = v1::ApplyRequest { document, dry_run: true, prune: args.prune, values };
+    let request = v1::ApplyRequest {
+        document,
+        dry_run: true,
+        prune: args.prune,
+        values,
+    };
     let api = args.api.connect().await?;
     // Only a dry run returns every error, however many there are.
     let mut response = send(&api, request.clone()).await?;
     if !response.errors.is_empty() {
-        let problems = response.errors.into_iter().map(|error| to_problem(error, &origin)).collect();
+        let problems = response
+            .errors
+            .into_iter()
+            .map(|error| to_problem(error, &origin))
+            .collect();
         return Err(ConfigError { origin, problems }.into());
     }
     if !args.dry_run && !response.changes.is_empty() {
-        response = send(&api, v1::ApplyRequest { dry_run: false, ..request }).await?;
+        response = send(
+            &api,
+            v1::ApplyRequest {
+                dry_run: false,
+                ..request
+            },
+        )
+        .await?;
     }
     super::sessions::print_outdated_sessions(response.outdated_sessions, None);
     let changes = response.changes.into_iter().map(ChangeView::from).collect();
-    format.show(&ApplyReport { dry_run: args.dry_run, changes, pending_groups: response.pending_groups })
+    format.show(&ApplyReport {
+        dry_run: args.dry_run,
+        changes,
+        pending_groups: response.pending_groups,
+    })
 }
 
 async fn send(api: &AdminClient, request: v1::ApplyRequest) -> anyhow::Result<v1::ApplyResponse> {
@@ -88,31 +110,74 @@ async fn send(api: &AdminClient, request: v1::ApplyRequest) -> anyhow::Result<v1
     Ok(with_custom_deadline(APPLY_TIMEOUT, api.config().apply(request)).await?)
 }
 
-fn to_problem(v1::DocumentError { line, path, message }: v1::DocumentError, file: &str) -> ConfigProblem {
+fn to_problem(
+    v1::DocumentError {
+        line,
+        path,
+        message,
+    }: v1::DocumentError,
+    file: &str,
+) -> ConfigProblem {
     let location = match usize::try_from(line) {
         Ok(0) | Err(_) => ProblemLocation::Unknown,
-        Ok(line) => ProblemLocation::Line { file: file.to_owned(), line },
+        Ok(line) => ProblemLocation::Line {
+            file: file.to_owned(),
+            line,
+        },
     };
-    ConfigProblem { path, message, location }
+    ConfigProblem {
+        path,
+        message,
+        location,
+    }
 }
 
 impl From<v1::AppliedChange> for ChangeView {
     fn from(change: v1::AppliedChange) -> Self {
         let action = change.action().json_name();
         let kind = change.kind().json_name();
-        let v1::AppliedChange { name, diff, pending, token, .. } = change;
-        Self { action, kind, name, diff, pending, token: non_empty(token) }
+        let v1::AppliedChange {
+            name,
+            diff,
+            pending,
+            token,
+            ..
+        } = change;
+        Self {
+            action,
+            kind,
+            name,
+            diff,
+            pending,
+            token: non_empty(token),
+        }
     }
 }
 
 impl View for ApplyReport {
     fn render(&self, page: &mut TextPage) {
         let mut lines = Vec::new();
-        for ChangeView { action, kind, name, diff, pending, token } in &self.changes {
-            let note = if *pending { " (pending until the group has agents and quorum)" } else { "" };
+        for ChangeView {
+            action,
+            kind,
+            name,
+            diff,
+            pending,
+            token,
+        } in &self.changes
+        {
+            let note = if *pending {
+                " (pending until the group has agents and quorum)"
+            } else {
+                ""
+            };
             lines.push(format!("{action} {kind} {name}{note}"));
             lines.extend(diff.iter().map(|line| format!("  {line}")));
-            lines.extend(token.iter().map(|token| format!("  token (shown only once): {token}")));
+            lines.extend(
+                token
+                    .iter()
+                    .map(|token| format!("  token (shown only once): {token}")),
+            );
         }
         let count = self.changes.len();
         let changes = format!("{count} change{}", if count == 1 { "" } else { "s" });
@@ -123,7 +188,9 @@ impl View for ApplyReport {
         });
         if !self.pending_groups.is_empty() {
             let groups = self.pending_groups.join(", ");
-            lines.push(format!("Changes are pending until these groups have agents and quorum: {groups}"));
+            lines.push(format!(
+                "Changes are pending until these groups have agents and quorum: {groups}"
+            ));
         }
         page.lines(lines);
     }

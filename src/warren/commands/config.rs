@@ -84,7 +84,11 @@ pub(crate) struct GroupSelector {
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
     /// Revisions to compare. TO defaults to the current revision. FROM defaults to the revision before TO
-    #[arg(value_name = "FROM..TO", required_unless_present = "file", conflicts_with = "file")]
+    #[arg(
+        value_name = "FROM..TO",
+        required_unless_present = "file",
+        conflicts_with = "file"
+    )]
     range: Option<diff::RevisionRange>,
     #[command(flatten)]
     target: GroupSelector,
@@ -93,12 +97,19 @@ pub(crate) struct DiffArgs {
     file: Option<PathBuf>,
 }
 
-pub(crate) async fn run(command: ApiCommand<ConfigCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<ConfigCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     match command.subcommand {
         ConfigCommand::Get { target, revision } => {
-            let response = get_config(&command.api.connect().await?, &target.group, revision).await?;
+            let response =
+                get_config(&command.api.connect().await?, &target.group, revision).await?;
             if format.is_table() {
-                print_stderr(format_args!("# group {}, revision {}", target.group, response.revision));
+                print_stderr(format_args!(
+                    "# group {}, revision {}",
+                    target.group, response.revision
+                ));
             }
             format.show(&ConfigDocumentView {
                 config: document::to_json(&response.document)?,
@@ -110,37 +121,77 @@ pub(crate) async fn run(command: ApiCommand<ConfigCommand>, format: OutputFormat
         ConfigCommand::Edit { target } => {
             edit::run(&command.api.connect().await?, target.group, format).await
         }
-        ConfigCommand::Set { target, file, expect_revision } => {
+        ConfigCommand::Set {
+            target,
+            file,
+            expect_revision,
+        } => {
             // Validate the document before connecting to the gateway.
             let text = document::read(&file)?;
             document::validate(&document::display_name(&file), &text)?;
-            set_config(&command.api.connect().await?, target.group, text, expect_revision, format).await
+            set_config(
+                &command.api.connect().await?,
+                target.group,
+                text,
+                expect_revision,
+                format,
+            )
+            .await
         }
         ConfigCommand::Diff(args) => diff::run(&command.api, args, format).await,
         ConfigCommand::History { target, limit } => {
             let mut config = command.api.connect().await?.config();
-            let request = v1::GetConfigHistoryRequest { group: target.group, limit };
+            let request = v1::GetConfigHistoryRequest {
+                group: target.group,
+                limit,
+            };
             let response = with_deadline(config.get_history(request)).await?;
-            format.show(&response.entries.into_iter().map(HistoryEntryView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .entries
+                    .into_iter()
+                    .map(HistoryEntryView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
-        ConfigCommand::Rollback { revision, target, expect_revision } => {
+        ConfigCommand::Rollback {
+            revision,
+            target,
+            expect_revision,
+        } => {
             let api = command.api.connect().await?;
             // Used only to choose the message, so errors are ignored.
-            let before = get_config(&api, &target.group, None).await.ok().map(|current| current.revision);
+            let before = get_config(&api, &target.group, None)
+                .await
+                .ok()
+                .map(|current| current.revision);
             let mut config = api.config();
             let group = target.group.clone();
-            let request = v1::RollbackConfigRequest { group, revision, expected_revision: expect_revision };
+            let request = v1::RollbackConfigRequest {
+                group,
+                revision,
+                expected_revision: expect_revision,
+            };
             let changed = with_deadline(config.rollback(request)).await?;
             print_outdated_sessions(changed.outdated_sessions, Some(&target.group));
             let message = if changed.revision == revision || before == Some(changed.revision) {
-                format!("No changes made: group {} already matches revision {revision}.", target.group)
+                format!(
+                    "No changes made: group {} already matches revision {revision}.",
+                    target.group
+                )
             } else {
                 format!(
                     "Rolled group {} back to revision {revision} (new revision: {}).",
                     target.group, changed.revision
                 )
             };
-            format.show_result(&ChangeOutput { id: &target.group, revision: changed.revision }, message)
+            format.show_result(
+                &ChangeOutput {
+                    id: &target.group,
+                    revision: changed.revision,
+                },
+                message,
+            )
         }
     }
 }
@@ -150,7 +201,11 @@ async fn get_config(
     group: &str,
     revision: Option<u64>,
 ) -> anyhow::Result<v1::ConfigDocument> {
-    Ok(with_deadline(api.config().get(v1::GetConfigRequest { group: group.to_owned(), revision })).await?)
+    Ok(with_deadline(api.config().get(v1::GetConfigRequest {
+        group: group.to_owned(),
+        revision,
+    }))
+    .await?)
 }
 
 async fn set_config(
@@ -161,7 +216,11 @@ async fn set_config(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let config = document::validate(&group, &document)?;
-    let request = v1::SetConfigRequest { group: group.clone(), document, expected_revision };
+    let request = v1::SetConfigRequest {
+        group: group.clone(),
+        document,
+        expected_revision,
+    };
     let changed = with_deadline(api.config().set(request)).await?;
     for (name, resource) in &config.resources {
         if let Some(warning) = warren_core::status::target_usage::device_warning(resource) {
@@ -171,14 +230,35 @@ async fn set_config(
         }
     }
     // The change has succeeded, so a failure to fetch its warnings is ignored.
-    let request = v1::ListResourcesRequest { group: group.clone(), ..Default::default() };
-    let resources = with_deadline(api.resources().list(request)).await.unwrap_or_default().resources;
-    for resource in resources.iter().filter(|resource| resource.revision == changed.revision) {
+    let request = v1::ListResourcesRequest {
+        group: group.clone(),
+        ..Default::default()
+    };
+    let resources = with_deadline(api.resources().list(request))
+        .await
+        .unwrap_or_default()
+        .resources;
+    for resource in resources
+        .iter()
+        .filter(|resource| resource.revision == changed.revision)
+    {
         for warning in &resource.warnings {
-            print_stderr(format_args!("warning: resource `{}`: {warning}", resource.name));
+            print_stderr(format_args!(
+                "warning: resource `{}`: {warning}",
+                resource.name
+            ));
         }
     }
     print_outdated_sessions(changed.outdated_sessions, Some(&group));
-    let message = format!("Applied the configuration to group {group} (revision {}).", changed.revision);
-    format.show_result(&ChangeOutput { id: &group, revision: changed.revision }, message)
+    let message = format!(
+        "Applied the configuration to group {group} (revision {}).",
+        changed.revision
+    );
+    format.show_result(
+        &ChangeOutput {
+            id: &group,
+            revision: changed.revision,
+        },
+        message,
+    )
 }

@@ -93,55 +93,92 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     if let Some(file) = &args.ready_file {
         ready_file::remove(file)?;
     }
-    let tunnel = ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
+    let tunnel =
+        ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
     let result = serve(&args, format, &tunnel).await;
     // After `--exec` or `--stdio`, data may still be in flight. After a signal, the drain has waited for it.
-    let close_timeout = if args.exec.is_empty() && !args.stdio { STOP_TIMEOUT } else { FLUSH_TIMEOUT };
+    let close_timeout = if args.exec.is_empty() && !args.stdio {
+        STOP_TIMEOUT
+    } else {
+        FLUSH_TIMEOUT
+    };
     tunnel.close(close_timeout).await;
     result
 }
 
-async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &ClientTunnel) -> anyhow::Result<()> {
+async fn serve(
+    args: &ConnectArgs,
+    format: OutputFormat,
+    tunnel: &ClientTunnel,
+) -> anyhow::Result<()> {
     if args.stdio {
         let [resource] = &*args.resources else {
             return Err(CliError::usage("--stdio requires exactly one resource").into());
         };
         return forward::forward_stdio(tunnel, resource).await;
     }
-    let signals = if args.exec.is_empty() { Some(ShutdownSignals::listen()?) } else { None };
+    let signals = if args.exec.is_empty() {
+        Some(ShutdownSignals::listen()?)
+    } else {
+        None
+    };
     let allowed = tunnel.allowed_resources().await?;
     let selected = select_resources(args, &allowed)?;
     if args.listen.len() > selected.len() {
-        return Err(CliError::usage("too many --listen addresses; specify at most one per resource").into());
+        return Err(CliError::usage(
+            "too many --listen addresses; specify at most one per resource",
+        )
+        .into());
     }
     let mut endpoints = Vec::new();
     for (index, endpoint) in selected.into_iter().enumerate() {
-        let listen = forward::listen_and_forward(tunnel, endpoint, args.listen.get(index).copied()).await?;
+        let listen =
+            forward::listen_and_forward(tunnel, endpoint, args.listen.get(index).copied()).await?;
         let resource = endpoint.resource.clone();
         let protocol = endpoint.parsed_protocol();
-        endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port, protocol });
+        endpoints.push(LocalEndpoint {
+            resource,
+            listen,
+            target_port: endpoint.port,
+            protocol,
+        });
     }
     let proxy = match args.proxy {
         Some(address) => Some(proxy::serve(tunnel, address)?),
         None => None,
     };
-    let addresses = endpoints.iter().map(|endpoint| endpoint.listen).chain(proxy);
-    addresses.filter_map(non_loopback_warning).for_each(print_stderr);
-    let ready = ConnectReadyFile { endpoints: &endpoints, proxy };
+    let addresses = endpoints
+        .iter()
+        .map(|endpoint| endpoint.listen)
+        .chain(proxy);
+    addresses
+        .filter_map(non_loopback_warning)
+        .for_each(print_stderr);
+    let ready = ConnectReadyFile {
+        endpoints: &endpoints,
+        proxy,
+    };
     if let Some(file) = &args.ready_file {
         ready_file::write(file, &ready)?;
     }
     if format.is_table() {
         endpoints.iter().for_each(|endpoint| {
-            print_stderr(format_args!("Forwarding {} -> {}", endpoint.listen, endpoint.resource))
+            print_stderr(format_args!(
+                "Forwarding {} -> {}",
+                endpoint.listen, endpoint.resource
+            ))
         });
         if let Some(proxy) = proxy {
-            print_stderr(format_args!("Proxy listening on socks5h://{proxy} and http://{proxy}"));
+            print_stderr(format_args!(
+                "Proxy listening on socks5h://{proxy} and http://{proxy}"
+            ));
         }
     } else {
         format.show_result(&ready, "")?;
     }
-    let Some(signals) = signals else { return exec::run(&args.exec, &endpoints, proxy).await };
+    let Some(signals) = signals else {
+        return exec::run(&args.exec, &endpoints, proxy).await;
+    };
     signals.drain.cancelled().await;
     let shut_down = async {
         sleep(args.linger.unwrap_or_default()).await;
@@ -157,31 +194,59 @@ fn select_resources<'a>(
 ) -> Result<Vec<&'a AllowedResource>, CliError> {
     if args.resources.is_empty() {
         if allowed.endpoints.is_empty() && args.proxy.is_none() {
-            let message = format!("no resources are currently available to `{}`", allowed.caller);
+            let message = format!(
+                "no resources are currently available to `{}`",
+                allowed.caller
+            );
             return Err(CliError::usage(message));
         }
         // With `--proxy` and no named resources, open no local ports.
-        return Ok(allowed.endpoints.iter().filter(|_| args.proxy.is_none()).collect());
+        return Ok(allowed
+            .endpoints
+            .iter()
+            .filter(|_| args.proxy.is_none())
+            .collect());
     }
-    args.resources.iter().map(|name| find_resource(name, allowed)).collect()
+    args.resources
+        .iter()
+        .map(|name| find_resource(name, allowed))
+        .collect()
 }
 
 /// Finds a resource by name. The customer prefix may be omitted if the rest is unambiguous.
-fn find_resource<'a>(name: &str, allowed: &'a AllowedResources) -> Result<&'a AllowedResource, CliError> {
-    if let Some(exact) = allowed.endpoints.iter().find(|endpoint| endpoint.resource == name) {
+fn find_resource<'a>(
+    name: &str,
+    allowed: &'a AllowedResources,
+) -> Result<&'a AllowedResource, CliError> {
+    if let Some(exact) = allowed
+        .endpoints
+        .iter()
+        .find(|endpoint| endpoint.resource == name)
+    {
         return Ok(exact);
     }
     let suffix = format!("/{name}");
-    let found: Vec<_> =
-        allowed.endpoints.iter().filter(|endpoint| endpoint.resource.ends_with(&suffix)).collect();
+    let found: Vec<_> = allowed
+        .endpoints
+        .iter()
+        .filter(|endpoint| endpoint.resource.ends_with(&suffix))
+        .collect();
     let names = |endpoints: &[&AllowedResource]| {
-        endpoints.iter().map(|endpoint| &*endpoint.resource).collect::<Vec<_>>().join(", ")
+        endpoints
+            .iter()
+            .map(|endpoint| &*endpoint.resource)
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     match *found {
         [only] => Ok(only),
         [] => {
             let all: Vec<_> = allowed.endpoints.iter().collect();
-            let all = if all.is_empty() { "none".to_owned() } else { names(&all) };
+            let all = if all.is_empty() {
+                "none".to_owned()
+            } else {
+                names(&all)
+            };
             let message = format!(
                 "resource `{name}` does not exist or `{}` is not allowed to use it; available resources: {all}",
                 allowed.caller
@@ -207,8 +272,11 @@ fn non_loopback_warning(address: SocketAddr) -> Option<String> {
 
 /// Parses `IP:PORT`, or a bare port on 127.0.0.1.
 fn parse_listen_address(text: &str) -> Result<SocketAddr, InvalidValue> {
-    let port = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
-    port.or_else(|_| text.parse()).map_err(|_| InvalidValue("IP:PORT or PORT, such as 127.0.0.1:5432"))
+    let port = text
+        .parse()
+        .map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
+    port.or_else(|_| text.parse())
+        .map_err(|_| InvalidValue("IP:PORT or PORT, such as 127.0.0.1:5432"))
 }
 
 #[cfg(test)]
@@ -217,9 +285,16 @@ mod tests {
 
     #[test]
     fn only_addresses_beyond_loopback_get_a_warning() {
-        let warns = |text: &str| non_loopback_warning(parse_listen_address(text).unwrap()).is_some();
-        assert_eq!(["1080", "[::1]:1080", "[::ffff:127.0.0.1]:1080"].map(warns), [false; 3]);
-        assert_eq!(["0.0.0.0:1080", "[::]:1080", "192.0.2.1:1080"].map(warns), [true; 3]);
+        let warns =
+            |text: &str| non_loopback_warning(parse_listen_address(text).unwrap()).is_some();
+        assert_eq!(
+            ["1080", "[::1]:1080", "[::ffff:127.0.0.1]:1080"].map(warns),
+            [false; 3]
+        );
+        assert_eq!(
+            ["0.0.0.0:1080", "[::]:1080", "192.0.2.1:1080"].map(warns),
+            [true; 3]
+        );
     }
 
     #[test]
@@ -230,21 +305,41 @@ mod tests {
             target_is_loopback: false,
             protocol: None,
         };
-        let endpoints =
-            ["acme/site/db", "site/db", "acme/site/web", "acme/lab/x", "zulu/lab/x"].map(endpoint).into();
-        let allowed = AllowedResources { caller: "etl".into(), endpoints };
+        let endpoints = [
+            "acme/site/db",
+            "site/db",
+            "acme/site/web",
+            "acme/lab/x",
+            "zulu/lab/x",
+        ]
+        .map(endpoint)
+        .into();
+        let allowed = AllowedResources {
+            caller: "etl".into(),
+            endpoints,
+        };
         let found = |name: &str| {
             find_resource(name, &allowed)
                 .map(|endpoint| endpoint.resource.as_str())
                 .map_err(|error| error.to_string())
         };
-        assert_eq!((found("site/db"), found("site/web")), (Ok("site/db"), Ok("acme/site/web")));
-        assert!(found("lab/x").unwrap_err().contains("acme/lab/x, zulu/lab/x"));
-        assert!(
-            found("site/wbe")
-                .unwrap_err()
-                .starts_with("resource `site/wbe` does not exist or `etl` is not allowed to use it")
+        assert_eq!(
+            (found("site/db"), found("site/web")),
+            (Ok("site/db"), Ok("acme/site/web"))
         );
-        assert_eq!(parse_listen_address("15432").unwrap(), "127.0.0.1:15432".parse().unwrap());
+        assert!(
+            found("lab/x")
+                .unwrap_err()
+                .contains("acme/lab/x, zulu/lab/x")
+        );
+        assert!(
+            found("site/wbe").unwrap_err().starts_with(
+                "resource `site/wbe` does not exist or `etl` is not allowed to use it"
+            )
+        );
+        assert_eq!(
+            parse_listen_address("15432").unwrap(),
+            "127.0.0.1:15432".parse().unwrap()
+        );
     }
 }

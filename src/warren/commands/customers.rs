@@ -55,12 +55,22 @@ pub(crate) enum CustomersCommand {
 }
 
 fn parse_quota(text: &str) -> Result<(String, u64), String> {
-    let (name, limit) = text.split_once('=').ok_or("expected NAME=LIMIT, such as groups=500")?;
+    let (name, limit) = text
+        .split_once('=')
+        .ok_or("expected NAME=LIMIT, such as groups=500")?;
     name.parse::<Quota>().map_err(|error| error.to_string())?;
-    Ok((name.to_owned(), limit.parse().map_err(|_| "the limit must be a whole number")?))
+    Ok((
+        name.to_owned(),
+        limit
+            .parse()
+            .map_err(|_| "the limit must be a whole number")?,
+    ))
 }
 
-pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<CustomersCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let mut customers = command.api.connect().await?.customers();
     match command.subcommand {
         CustomersCommand::Create { name, metadata } => {
@@ -73,17 +83,29 @@ pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFor
             let created = with_deadline(customers.create(request)).await?;
             format.show(&CustomerView::from(created))
         }
-        CustomersCommand::Update { customer, metadata, quotas } => {
+        CustomersCommand::Update {
+            customer,
+            metadata,
+            quotas,
+        } => {
             let request = v1::UpdateCustomerRequest {
                 customer,
-                quotas: quotas.into_iter().map(|(name, limit)| v1::QuotaLimit { name, limit }).collect(),
+                quotas: quotas
+                    .into_iter()
+                    .map(|(name, limit)| v1::QuotaLimit { name, limit })
+                    .collect(),
                 labels: metadata.labels(),
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,
             };
-            format.show(&CustomerView::from(with_deadline(customers.update(request)).await?))
+            format.show(&CustomerView::from(
+                with_deadline(customers.update(request)).await?,
+            ))
         }
-        CustomersCommand::List { filter, pagination: PaginationArgs { limit, page_token } } => {
+        CustomersCommand::List {
+            filter,
+            pagination: PaginationArgs { limit, page_token },
+        } => {
             let request = v1::ListCustomersRequest {
                 search: filter.search,
                 external_id: filter.external_id.unwrap_or_default(),
@@ -93,15 +115,28 @@ pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFor
             };
             let response = with_deadline(customers.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(&response.customers.into_iter().map(CustomerView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .customers
+                    .into_iter()
+                    .map(CustomerView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         CustomersCommand::Show { customer } => {
-            let response = with_deadline(customers.get(v1::GetCustomerRequest { customer })).await?;
+            let response =
+                with_deadline(customers.get(v1::GetCustomerRequest { customer })).await?;
             format.show(&CustomerView::from(response))
         }
         CustomersCommand::Delete { customer } => {
-            with_deadline(customers.delete(v1::DeleteCustomerRequest { customer: customer.clone() })).await?;
-            format.show_result(&DeleteOutput { deleted: &customer }, format!("Deleted customer {customer}."))
+            with_deadline(customers.delete(v1::DeleteCustomerRequest {
+                customer: customer.clone(),
+            }))
+            .await?;
+            format.show_result(
+                &DeleteOutput { deleted: &customer },
+                format!("Deleted customer {customer}."),
+            )
         }
     }
 }

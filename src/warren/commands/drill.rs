@@ -80,29 +80,56 @@ struct Drill<'a> {
 pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result<()> {
     let config = args.api.connection_config()?;
     let api = AdminClient::connect(&config).await?;
-    let request = v1::GetGroupStatusRequest { group: args.group.clone() };
+    let request = v1::GetGroupStatusRequest {
+        group: args.group.clone(),
+    };
     let mut status = with_deadline(api.groups().get_status(request)).await?;
-    for member in status.members.iter_mut().filter(|member| !is_serving(member.status())) {
+    for member in status
+        .members
+        .iter_mut()
+        .filter(|member| !is_serving(member.status()))
+    {
         // The agent may be connected to another gateway.
-        member.status = agent_status(&api, &member.id).await.unwrap_or_default().into();
+        member.status = agent_status(&api, &member.id)
+            .await
+            .unwrap_or_default()
+            .into();
     }
     let members = select_agents(&status, &args.agent)?;
     let targets = DrillTargets::select(&status, &args.resource)?;
     let signals = ShutdownSignals::listen()?;
-    let drill = Drill { args: &args, api, tunnel: ClientTunnel::connect(&config).await?, targets, signals };
+    let drill = Drill {
+        args: &args,
+        api,
+        tunnel: ClientTunnel::connect(&config).await?,
+        targets,
+        signals,
+    };
     let mut report = DrillReport::new(&status.group, &args, &drill.targets);
     let outage = Duration::from_secs(args.duration.into());
     // Draining leaves open sessions alone.
     for member in members.iter().filter(|_| args.disconnect) {
-        stalled_sessions::announce(&drill.api, &status, member, outage, &mut report.stalled_sessions).await?;
+        stalled_sessions::announce(
+            &drill.api,
+            &status,
+            member,
+            outage,
+            &mut report.stalled_sessions,
+        )
+        .await?;
     }
     let mut result = Ok(());
     for (turn, member) in members.into_iter().enumerate() {
         // Callers may have opened sessions during the earlier agents' turns.
         if args.disconnect && turn > 0 {
-            result =
-                stalled_sessions::announce(&drill.api, &status, member, outage, &mut report.stalled_sessions)
-                    .await;
+            result = stalled_sessions::announce(
+                &drill.api,
+                &status,
+                member,
+                outage,
+                &mut report.stalled_sessions,
+            )
+            .await;
             if result.is_err() {
                 break;
             }
@@ -137,7 +164,11 @@ fn select_agents<'a>(
     requested: &[String],
 ) -> Result<Vec<&'a v1::GroupMember>, CliError> {
     if requested.is_empty() {
-        let members: Vec<_> = status.members.iter().filter(|member| is_serving(member.status())).collect();
+        let members: Vec<_> = status
+            .members
+            .iter()
+            .filter(|member| is_serving(member.status()))
+            .collect();
         if members.len() < 2 {
             let message = format!(
                 "a drill needs at least two available agents, but only {} of {} in group {} can serve traffic",
@@ -150,15 +181,25 @@ fn select_agents<'a>(
         return Ok(members);
     }
     let find = |name: &String| {
-        let named: Vec<_> =
-            status.members.iter().filter(|member| member.id == *name || member.name == *name).collect();
+        let named: Vec<_> = status
+            .members
+            .iter()
+            .filter(|member| member.id == *name || member.name == *name)
+            .collect();
         let describe = |member: &&v1::GroupMember| {
             let is_online = is_agent_online(member.tunnels, &member.conditions);
-            format!("{} ({})", member.id, if is_online { "online" } else { "offline" })
+            format!(
+                "{} ({})",
+                member.id,
+                if is_online { "online" } else { "offline" }
+            )
         };
         match named[..] {
             [member] => Ok(member),
-            [] => Err(CliError::not_found(format!("agent `{name}` not found in group {}", status.group))),
+            [] => Err(CliError::not_found(format!(
+                "agent `{name}` not found in group {}",
+                status.group
+            ))),
             _ => Err(CliError::usage(format!(
                 "group {} has more than one agent named `{name}`; specify one by ID: {}",
                 status.group,
@@ -175,7 +216,11 @@ fn is_serving(status: AgentStatus) -> bool {
 
 /// Fetches an agent's status from a gateway that it is connected to.
 async fn agent_status(api: &AdminClient, agent: &str) -> anyhow::Result<AgentStatus> {
-    Ok(with_deadline(api.agents().get(v1::GetAgentRequest { agent: agent.to_owned() })).await?.status())
+    Ok(with_deadline(api.agents().get(v1::GetAgentRequest {
+        agent: agent.to_owned(),
+    }))
+    .await?
+    .status())
 }
 
 fn interrupted_error() -> CliError {
@@ -190,16 +235,25 @@ impl Drill<'_> {
         let warm_up = load.take_impact();
         if let Some(reason) = warm_up.first_problem() {
             load.finish().await;
-            let message = format!("test sessions failed before any agent was taken out of service: {reason}");
+            let message =
+                format!("test sessions failed before any agent was taken out of service: {reason}");
             return Err(CliError::new(Exit::Refused, message).into());
         }
         if self.signals.drain.is_cancelled() {
             load.finish().await;
             return Err(interrupted_error().into());
         }
-        let action = if self.args.disconnect { "Disconnecting" } else { "Draining" };
+        let action = if self.args.disconnect {
+            "Disconnecting"
+        } else {
+            "Draining"
+        };
         let duration = Duration::from_secs(self.args.duration.into());
-        print_stderr(format_args!("{action} {} for {}s...", member.name, duration.as_secs()));
+        print_stderr(format_args!(
+            "{action} {} for {}s...",
+            member.name,
+            duration.as_secs()
+        ));
         let started = Instant::now();
         if let Err(error) = self.request_outage(member, self.args.duration).await {
             // Without a response, the outage may have started, so cancel it. After a refusal, do not: the
@@ -226,7 +280,11 @@ impl Drill<'_> {
         }
         let recovery_time = self.wait_for_recovery(member).await;
         sleep(SETTLE_TIME).await;
-        Ok(AgentDrillReport::new(member, load.finish().await, recovery_time))
+        Ok(AgentDrillReport::new(
+            member,
+            load.finish().await,
+            recovery_time,
+        ))
     }
 
     /// Takes the agent out of service for `seconds`. Zero restores it.
@@ -237,7 +295,11 @@ impl Drill<'_> {
             disconnect: self.args.disconnect,
         };
         let result = with_deadline(self.api.agents().drill(request)).await?;
-        for v1::UnreachableGateway { gateway, message: reason } in result.unreachable {
+        for v1::UnreachableGateway {
+            gateway,
+            message: reason,
+        } in result.unreachable
+        {
             print_stderr(format_args!(
                 "warning: gateway {gateway} is not taking part in the drill: {reason}"
             ));
@@ -252,7 +314,10 @@ impl Drill<'_> {
         let poll = async {
             loop {
                 // Ignore errors, because the gateway may be briefly unavailable.
-                if agent_status(&self.api, &member.id).await.is_ok_and(is_serving) {
+                if agent_status(&self.api, &member.id)
+                    .await
+                    .is_ok_and(is_serving)
+                {
                     return since.elapsed();
                 }
                 sleep(POLL_INTERVAL).await;
@@ -270,7 +335,9 @@ fn parse_outage_seconds(text: &str) -> Result<u32, InvalidValue> {
         .filter(|duration| duration.subsec_nanos() == 0)
         .map(|duration| duration.as_secs())
         .filter(|seconds| (1..=300).contains(seconds));
-    seconds.and_then(|seconds| seconds.try_into().ok()).ok_or(InvalidValue("a duration between 1s and 5m"))
+    seconds
+        .and_then(|seconds| seconds.try_into().ok())
+        .ok_or(InvalidValue("a duration between 1s and 5m"))
 }
 
 #[cfg(test)]
@@ -283,7 +350,11 @@ mod tests {
             status: status.into(),
             ..Default::default()
         };
-        v1::GroupStatus { group: "site".into(), members: members.map(member).into(), ..Default::default() }
+        v1::GroupStatus {
+            group: "site".into(),
+            members: members.map(member).into(),
+            ..Default::default()
+        }
     }
 
     #[test]
@@ -291,7 +362,12 @@ mod tests {
         let names = |status: &v1::GroupStatus, requested: &[&str]| {
             let requested: Vec<_> = requested.iter().map(ToString::to_string).collect();
             let found = select_agents(status, &requested).map_err(|failure| failure.exit_code());
-            found.map(|members| members.iter().map(|member| member.name.clone()).collect::<Vec<_>>())
+            found.map(|members| {
+                members
+                    .iter()
+                    .map(|member| member.name.clone())
+                    .collect::<Vec<_>>()
+            })
         };
         let two = status([
             ("a", AgentStatus::Active),

@@ -120,13 +120,23 @@ struct RebalancedSessions {
     dry_run: bool,
 }
 
-pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<GroupsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     if let GroupsCommand::Status { group, watch: true } = &command.subcommand {
-        return format.watch(async || fetch_status(&command.api, group).await).await;
+        return format
+            .watch(async || fetch_status(&command.api, group).await)
+            .await;
     }
     let mut groups = command.api.connect().await?.groups();
     match command.subcommand {
-        GroupsCommand::Create { name, customer, expected_agents, metadata } => {
+        GroupsCommand::Create {
+            name,
+            customer,
+            expected_agents,
+            metadata,
+        } => {
             if let Some((owner, group)) = name.split_once('/') {
                 let message = format!(
                     "invalid name `{name}`: a group name cannot contain a slash; to create a group for a customer, \
@@ -142,7 +152,9 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
                 display_name: metadata.display_name.unwrap_or_default(),
                 external_id: metadata.external_id.unwrap_or_default(),
             };
-            format.show(&GroupView::from(with_deadline(groups.create(request)).await?))
+            format.show(&GroupView::from(
+                with_deadline(groups.create(request)).await?,
+            ))
         }
         GroupsCommand::List {
             customer,
@@ -163,12 +175,23 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
             let response = with_deadline(groups.list(request)).await?;
 
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(&response.groups.into_iter().map(GroupView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .groups
+                    .into_iter()
+                    .map(GroupView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
-        GroupsCommand::Show { group } => {
-            format.show(&GroupView::from(with_deadline(groups.get(v1::GetGroupRequest { group })).await?))
-        }
-        GroupsCommand::Update { group, bandwidth, expected_agents, metadata } => {
+        GroupsCommand::Show { group } => format.show(&GroupView::from(
+            with_deadline(groups.get(v1::GetGroupRequest { group })).await?,
+        )),
+        GroupsCommand::Update {
+            group,
+            bandwidth,
+            expected_agents,
+            metadata,
+        } => {
             let request = v1::UpdateGroupRequest {
                 group: group.clone(),
                 expected_agents,
@@ -177,30 +200,55 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
                 external_id: metadata.external_id,
             };
             // An operator with group scope may set only the bandwidth limit.
-            if request != (v1::UpdateGroupRequest { group: group.clone(), ..Default::default() }) {
+            if request
+                != (v1::UpdateGroupRequest {
+                    group: group.clone(),
+                    ..Default::default()
+                })
+            {
                 let updated = with_deadline(groups.update(request)).await?;
                 if bandwidth.is_none() {
                     return format.show(&GroupView::from(updated));
                 }
             }
-            let Some(bandwidth) = bandwidth else { return Ok(()) };
+            let Some(bandwidth) = bandwidth else {
+                return Ok(());
+            };
             let revision = set_bandwidth(&command.api, &group, bandwidth).await?;
-            let message =
-                format!("Set the bandwidth limit of group {group} to {bandwidth} (revision {revision}).");
-            format.show_result(&ChangeOutput { id: &group, revision }, message)
+            let message = format!(
+                "Set the bandwidth limit of group {group} to {bandwidth} (revision {revision})."
+            );
+            format.show_result(
+                &ChangeOutput {
+                    id: &group,
+                    revision,
+                },
+                message,
+            )
         }
         GroupsCommand::Delete { group, force } => {
-            with_deadline(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
-            format.show_result(&DeleteOutput { deleted: &group }, format_args!("Deleted group {group}."))
+            with_deadline(groups.delete(v1::DeleteGroupRequest {
+                group: group.clone(),
+                force,
+            }))
+            .await?;
+            format.show_result(
+                &DeleteOutput { deleted: &group },
+                format_args!("Deleted group {group}."),
+            )
         }
         GroupsCommand::Recover(args) => recover::run(&command.api, args, format).await,
         GroupsCommand::Rebalance { group, dry_run } => {
             let response =
-                with_deadline(groups.rebalance(v1::RebalanceGroupRequest { group, dry_run })).await?;
+                with_deadline(groups.rebalance(v1::RebalanceGroupRequest { group, dry_run }))
+                    .await?;
             let count = response.count;
             let message = match (count, dry_run) {
                 (0, _) => "No database sessions need to move.".to_owned(),
-                (_, true) => format!("Would close {} between transactions.", count_sessions(count)),
+                (_, true) => format!(
+                    "Would close {} between transactions.",
+                    count_sessions(count)
+                ),
                 (_, false) => format!("Closing {} between transactions.", count_sessions(count)),
             };
             format.show_result(&RebalancedSessions { count, dry_run }, message)?;
@@ -211,25 +259,46 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
                 None => Ok(()),
             }
         }
-        GroupsCommand::Status { group, .. } => format.show(&fetch_status(&command.api, &group).await?),
+        GroupsCommand::Status { group, .. } => {
+            format.show(&fetch_status(&command.api, &group).await?)
+        }
     }
 }
 
 /// Changes the limit in the group's configuration, unless someone else changes that meanwhile. Returns the
 /// new revision.
-async fn set_bandwidth(api: &ConnectionArgs, group: &str, bandwidth: BandwidthLimit) -> anyhow::Result<u64> {
+async fn set_bandwidth(
+    api: &ConnectionArgs,
+    group: &str,
+    bandwidth: BandwidthLimit,
+) -> anyhow::Result<u64> {
     let mut config = api.connect().await?.config();
-    let current =
-        with_deadline(config.get(v1::GetConfigRequest { group: group.to_owned(), revision: None })).await?;
+    let current = with_deadline(config.get(v1::GetConfigRequest {
+        group: group.to_owned(),
+        revision: None,
+    }))
+    .await?;
     // Resources keep their listen addresses if the document has none.
-    let document =
-        GroupConfig { bandwidth, ..GroupDocument::parse(group, &current.document)?.config }.to_yaml();
-    let request =
-        v1::SetConfigRequest { group: group.to_owned(), document, expected_revision: Some(current.revision) };
+    let document = GroupConfig {
+        bandwidth,
+        ..GroupDocument::parse(group, &current.document)?.config
+    }
+    .to_yaml();
+    let request = v1::SetConfigRequest {
+        group: group.to_owned(),
+        document,
+        expected_revision: Some(current.revision),
+    };
     Ok(with_deadline(config.set(request)).await?.revision)
 }
 
 async fn fetch_status(api: &ConnectionArgs, group: &str) -> anyhow::Result<GroupStatusView> {
-    let request = v1::GetGroupStatusRequest { group: group.to_owned() };
-    Ok(with_deadline(api.connect().await?.groups().get_status(request)).await?.into())
+    let request = v1::GetGroupStatusRequest {
+        group: group.to_owned(),
+    };
+    Ok(
+        with_deadline(api.connect().await?.groups().get_status(request))
+            .await?
+            .into(),
+    )
 }

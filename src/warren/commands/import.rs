@@ -87,12 +87,22 @@ pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()>
     let text = read_text(&args.file).map_err(|error| unreadable().with_source(error))?;
     let plan = workato::translate(&origin, &text, args.agent_os)?;
     let output = ImportOutput::new(&plan, args);
-    let files = [(&output.resources_file, plan.resources_yaml()), (&output.agent_file, plan.agent_yaml())];
-    if let Some((path, _)) = files.iter().find(|(path, _)| !args.force && path.symlink_metadata().is_ok()) {
-        let message = format!("`{}` already exists; pass --force or choose another --dir", path.display());
+    let files = [
+        (&output.resources_file, plan.resources_yaml()),
+        (&output.agent_file, plan.agent_yaml()),
+    ];
+    if let Some((path, _)) = files
+        .iter()
+        .find(|(path, _)| !args.force && path.symlink_metadata().is_ok())
+    {
+        let message = format!(
+            "`{}` already exists; pass --force or choose another --dir",
+            path.display()
+        );
         return Err(CliError::new(Exit::Refused, message).into());
     }
-    fs::create_dir_all(&args.dir).with_context(|| format!("failed to create `{}`", args.dir.display()))?;
+    fs::create_dir_all(&args.dir)
+        .with_context(|| format!("failed to create `{}`", args.dir.display()))?;
     for (path, text) in files {
         if path.symlink_metadata().is_ok() {
             move_to_backup(path)?;
@@ -106,18 +116,29 @@ pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()>
 
 /// Renames `path`, which may have been edited since an earlier import, to the first unused `PATH.N.bak`.
 fn move_to_backup(path: &Path) -> anyhow::Result<()> {
-    let mut backups = (1..u32::MAX).map(|number| path.with_added_extension(format!("{number}.bak")));
-    let backup = backups.find(|backup| backup.symlink_metadata().is_err()).context("too many backups")?;
+    let mut backups =
+        (1..u32::MAX).map(|number| path.with_added_extension(format!("{number}.bak")));
+    let backup = backups
+        .find(|backup| backup.symlink_metadata().is_err())
+        .context("too many backups")?;
     fs::rename(path, &backup).with_context(|| format!("failed to back up `{}`", path.display()))?;
-    print_stderr(format_args!("Moved {} to {}", path.display(), backup.display()));
+    print_stderr(format_args!(
+        "Moved {} to {}",
+        path.display(),
+        backup.display()
+    ));
     Ok(())
 }
 
 fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    File::open(path)?
+        .take(MAX_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(io::Error::other(format!("the file exceeds the size limit of {MAX_FILE_BYTES} bytes")));
+        return Err(io::Error::other(format!(
+            "the file exceeds the size limit of {MAX_FILE_BYTES} bytes"
+        )));
     }
     text_file::decode(bytes)
 }
@@ -130,7 +151,11 @@ impl<'a> ImportOutput<'a> {
             resources_file,
             agent_file: args.dir.join("agent.yaml"),
             resources: &plan.resources,
-            secrets: plan.sealed_secrets.iter().map(|secret| &secret.name).collect(),
+            secrets: plan
+                .sealed_secrets
+                .iter()
+                .map(|secret| &secret.name)
+                .collect(),
             untranslated: &plan.untranslated,
             notes: &plan.notes,
         }
@@ -140,21 +165,43 @@ impl<'a> ImportOutput<'a> {
 impl View for ImportOutput<'_> {
     fn render(&self, page: &mut TextPage) {
         let agent_file = self.agent_file.display();
-        page.lines([format!("Wrote {} and {agent_file}.", self.resources_file.display())]);
+        page.lines([format!(
+            "Wrote {} and {agent_file}.",
+            self.resources_file.display()
+        )]);
         let rows = self.resources.iter().map(|resource| {
             let target = resource.target.clone().unwrap_or_default();
-            vec![resource.profile.clone(), resource.name.to_string(), resource.r#type.to_owned(), target]
+            vec![
+                resource.profile.clone(),
+                resource.name.to_string(),
+                resource.r#type.to_owned(),
+                target,
+            ]
         });
         page.table(&["PROFILE", "RESOURCE", "TYPE", "TARGET"], rows);
-        for (heading, findings) in [("Not translated:", self.untranslated), ("Review:", self.notes)] {
+        for (heading, findings) in [
+            ("Not translated:", self.untranslated),
+            ("Review:", self.notes),
+        ] {
             if !findings.is_empty() {
                 page.lines(["", heading]);
                 page.lines(findings.iter().map(|finding| format!("  {finding}")));
             }
         }
-        let site_key = if self.secrets.is_empty() { "" } else { " and the site key" };
-        page.lines([String::new(), format!("Start the agents with --config {agent_file}{site_key}.")]);
-        let prompt = if self.secrets.is_empty() { "" } else { ", entering each password when prompted" };
+        let site_key = if self.secrets.is_empty() {
+            ""
+        } else {
+            " and the site key"
+        };
+        page.lines([
+            String::new(),
+            format!("Start the agents with --config {agent_file}{site_key}."),
+        ]);
+        let prompt = if self.secrets.is_empty() {
+            ""
+        } else {
+            ", entering each password when prompted"
+        };
         page.lines([format!("Then run the following{prompt}:")]);
         page.lines(self.commands.iter().map(|command| format!("  {command}")));
     }

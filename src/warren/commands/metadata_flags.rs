@@ -22,7 +22,12 @@ pub(crate) struct MetadataArgs {
 #[derive(Debug, Args)]
 pub(crate) struct FilterArgs {
     /// Show only results whose name or display name contains this text
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(super) search: String,
     /// Show only results with this external ID
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -37,7 +42,10 @@ impl MetadataArgs {
 
     /// Returns an argument group that requires at least one of these flags.
     pub(super) fn required_group() -> ArgGroup {
-        ArgGroup::new("changes").required(true).multiple(true).args(Self::IDS)
+        ArgGroup::new("changes")
+            .required(true)
+            .multiple(true)
+            .args(Self::IDS)
     }
 
     pub(super) fn labels(&self) -> HashMap<String, String> {

@@ -78,7 +78,9 @@ pub(crate) enum ResourcesCommand {
     /// Print hosts file entries that map private host names to the gateway
     ///
     /// An entry is printed for each resource that listens on the same port number as its target.
-    #[command(after_help = "Example:\n  warren resources hosts --group site-1 | sudo tee -a /etc/hosts")]
+    #[command(
+        after_help = "Example:\n  warren resources hosts --group site-1 | sudo tee -a /etc/hosts"
+    )]
     Hosts {
         /// Only include resources in this group (name or ID)
         #[arg(long, value_name = "GROUP")]
@@ -226,16 +228,25 @@ struct ResourceFlags {
 
 fn resource_type_help() -> String {
     let types: Vec<_> = ResourceType::all().map(ResourceType::as_str).collect();
-    format!("Resource type: {}; usually implied by the options below", types.join(", "))
+    format!(
+        "Resource type: {}; usually implied by the options below",
+        types.join(", ")
+    )
 }
 
 impl ResourceFlags {
     fn to_spec(&self, logins: LoginFlags) -> ResourceSpec {
-        let selects_agents = self.all_agents || !self.agents.is_empty() || !self.selector.is_empty();
+        let selects_agents =
+            self.all_agents || !self.agents.is_empty() || !self.selector.is_empty();
         let spec = ResourceSpec {
             r#type: self.resource_type,
             target: self.target.first().map(ToString::to_string),
-            fallback_targets: self.target.iter().skip(1).map(ToString::to_string).collect(),
+            fallback_targets: self
+                .target
+                .iter()
+                .skip(1)
+                .map(ToString::to_string)
+                .collect(),
             agents: selects_agents.then(|| AgentsSpec {
                 names: self.agents.iter().map(ToString::to_string).collect(),
                 labels: self.selector.iter().map(ToString::to_string).collect(),
@@ -268,8 +279,15 @@ fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result
     let resource = ResourceDetails::from(view);
     format.show(&resource)?;
     super::sessions::print_outdated_sessions(resource.outdated_sessions, Some(&resource.group));
-    resource.no_auth_warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
-    resource.warnings.iter().for_each(|warning| print_stderr(format!("warning: {warning}")));
+    resource
+        .no_auth_warning()
+        .iter()
+        .flat_map(|warning| warning.lines())
+        .for_each(print_stderr);
+    resource
+        .warnings
+        .iter()
+        .for_each(|warning| print_stderr(format!("warning: {warning}")));
     if resource
         .warnings
         .iter()
@@ -283,7 +301,10 @@ fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result
     Ok(())
 }
 
-pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<ResourcesCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     let mut resources = api.resources();
     match command.subcommand {
@@ -301,7 +322,10 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
             };
             let request = request.with_spec(spec);
             let note = port_hint::hint_for_target(request.target.as_str());
-            show_resource(Box::pin(with_deadline(resources.create(request))).await?, format)?;
+            show_resource(
+                Box::pin(with_deadline(resources.create(request))).await?,
+                format,
+            )?;
             note.into_iter().for_each(print_stderr);
             Ok(())
         }
@@ -323,23 +347,40 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
             };
             let response = with_deadline(resources.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(&response.resources.into_iter().map(ResourceDetails::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .resources
+                    .into_iter()
+                    .map(ResourceDetails::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         ResourcesCommand::Hosts { group } => {
-            let request = v1::ListResourcesRequest { group: group.unwrap_or_default(), ..Default::default() };
+            let request = v1::ListResourcesRequest {
+                group: group.unwrap_or_default(),
+                ..Default::default()
+            };
             let response = with_deadline(resources.list(request)).await?;
             print(&hosts_file::render(&response.resources))
         }
         ResourcesCommand::Show { name, group } => {
             let group = resolve_group(&api, group, &name).await?;
-            let response = with_deadline(resources.get(v1::GetResourceRequest { group, name })).await?;
+            let response =
+                with_deadline(resources.get(v1::GetResourceRequest { group, name })).await?;
             show_resource(response, format)
         }
         ResourcesCommand::Test { name, group } => {
             let group = resolve_group(&api, group, &name).await?;
-            let request = v1::TestResourceRequest { group, name: name.clone() };
+            let request = v1::TestResourceRequest {
+                group,
+                name: name.clone(),
+            };
             let response = with_deadline(resources.test(request)).await?;
-            let results: RowList<_> = response.results.into_iter().map(ProbeResultView::from).collect();
+            let results: RowList<_> = response
+                .results
+                .into_iter()
+                .map(ProbeResultView::from)
+                .collect();
             format.show(&results)?;
             if !results.0.iter().any(ProbeResultView::is_ok) {
                 let message = match results.0.iter().any(ProbeResultView::has_no_tunnel) {
@@ -366,18 +407,38 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 expected_revision: args.expect_revision,
                 ..Default::default()
             };
-            show_resource(Box::pin(with_deadline(resources.update(request.with_spec(spec)))).await?, format)
+            show_resource(
+                Box::pin(with_deadline(resources.update(request.with_spec(spec)))).await?,
+                format,
+            )
         }
-        ResourcesCommand::Delete { name, group, expect_revision, force } => {
+        ResourcesCommand::Delete {
+            name,
+            group,
+            expect_revision,
+            force,
+        } => {
             let group = resolve_group(&api, group, &name).await?;
             if !force && !confirm_delete(&api, &group, &name).await? {
-                return Err(CliError::usage("deletion canceled; use --force to skip the confirmation").into());
+                return Err(CliError::usage(
+                    "deletion canceled; use --force to skip the confirmation",
+                )
+                .into());
             }
-            let request =
-                v1::DeleteResourceRequest { group, name: name.clone(), expected_revision: expect_revision };
+            let request = v1::DeleteResourceRequest {
+                group,
+                name: name.clone(),
+                expected_revision: expect_revision,
+            };
             let changed = with_deadline(resources.delete(request)).await?;
             let message = format!("Deleted resource {name} (revision {})", changed.revision);
-            format.show_result(&ChangeOutput { id: &name, revision: changed.revision }, message)
+            format.show_result(
+                &ChangeOutput {
+                    id: &name,
+                    revision: changed.revision,
+                },
+                message,
+            )
         }
     }
 }

@@ -73,28 +73,53 @@ pub(crate) struct SetSecretArgs {
     policy: PolicyFlags,
 }
 
-pub(crate) async fn run(command: ApiCommand<SecretsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<SecretsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     match command.subcommand {
         SecretsCommand::Set(args) => set(&api, *args, format).await,
         SecretsCommand::List { group } => {
-            let response = with_deadline(api.secrets().list(v1::ListSecretsRequest { group })).await?;
-            format.show(&response.secrets.into_iter().map(SecretView::from).collect::<RowList<_>>())
+            let response =
+                with_deadline(api.secrets().list(v1::ListSecretsRequest { group })).await?;
+            format.show(
+                &response
+                    .secrets
+                    .into_iter()
+                    .map(SecretView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         SecretsCommand::Delete { name, group } => {
-            with_deadline(api.secrets().delete(v1::DeleteSecretRequest { group, name: name.clone() }))
-                .await?;
-            format.show_result(&DeleteOutput { deleted: &name }, format!("Deleted secret {name}."))
+            with_deadline(api.secrets().delete(v1::DeleteSecretRequest {
+                group,
+                name: name.clone(),
+            }))
+            .await?;
+            format.show_result(
+                &DeleteOutput { deleted: &name },
+                format!("Deleted secret {name}."),
+            )
         }
     }
 }
 
 async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let SetSecretArgs { name, group, from_file, site_key, policy: flags } = args;
+    let SetSecretArgs {
+        name,
+        group,
+        from_file,
+        site_key,
+        policy: flags,
+    } = args;
     let explicit_key = sealing_key::read_key_from_flag(site_key.as_deref())?;
     // Validate the flags before prompting for anything.
     let policy = flags.policy()?;
-    let listed = with_deadline(api.secrets().list(v1::ListSecretsRequest { group: group.clone() })).await?;
+    let listed = with_deadline(api.secrets().list(v1::ListSecretsRequest {
+        group: group.clone(),
+    }))
+    .await?;
     let group_id = sealing_key::verify_group_id(&group, &listed.group_id)?;
     let key = match explicit_key {
         Some(key) => key,
@@ -103,7 +128,11 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
     let value = read_secret_value(from_file.as_deref())?;
     let policy = flags.adapt_uses_to_value(policy, ValueKind::classify(&value))?;
     let sealed_value = key.seal(&format!("{group_id}/{name}"), &value, &policy)?;
-    let request = v1::SetSecretRequest { group: group.clone(), name: name.to_string(), sealed_value };
+    let request = v1::SetSecretRequest {
+        group: group.clone(),
+        name: name.to_string(),
+        sealed_value,
+    };
     let stored = with_deadline(api.secrets().set(request)).await?;
     sealing_key::replace_changed_pin(&group, group_id, &key)?;
     // Show what was sealed here, not what the gateway says about it.
@@ -128,10 +157,14 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
         }
         None => {
             if from.is_none() && stdin().is_terminal() {
-                let typed = rpassword::prompt_password("Secret (input is hidden): ").map(Zeroizing::new)?;
+                let typed =
+                    rpassword::prompt_password("Secret (input is hidden): ").map(Zeroizing::new)?;
                 secret.extend_from_slice(typed.as_bytes());
             } else {
-                stdin().lock().take(MAX_SECRET_BYTES + 1).read_to_end(&mut secret)?;
+                stdin()
+                    .lock()
+                    .take(MAX_SECRET_BYTES + 1)
+                    .read_to_end(&mut secret)?;
             }
         }
     }
@@ -142,7 +175,10 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
     }
     *secret = decode_secret(std::mem::take(&mut *secret))
         .map_err(|error| CliError::usage("invalid secret").with_source(error))?;
-    while secret.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
+    while secret
+        .last()
+        .is_some_and(|byte| matches!(byte, b'\n' | b'\r'))
+    {
         secret.pop();
     }
     if secret.is_empty() {

@@ -102,11 +102,21 @@ struct TerminatedSession<'a> {
     terminated: &'a str,
 }
 
-pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<SessionsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let mut sessions = command.api.connect().await?.sessions();
     match command.subcommand {
         SessionsCommand::List {
-            filter: FilterArgs { group, resource, agent, caller, outdated },
+            filter:
+                FilterArgs {
+                    group,
+                    resource,
+                    agent,
+                    caller,
+                    outdated,
+                },
             failed,
             since,
             until,
@@ -138,16 +148,34 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
             }
             let response = paginate::list_all(&mut sessions, request).await?;
             if format.is_table() {
-                print_stderr(format_args!("{} open, {} shown", response.total_open, response.sessions.len()));
+                print_stderr(format_args!(
+                    "{} open, {} shown",
+                    response.total_open,
+                    response.sessions.len()
+                ));
             }
-            for v1::UnreachableGateway { gateway, message: reason } in &response.unreachable {
+            for v1::UnreachableGateway {
+                gateway,
+                message: reason,
+            } in &response.unreachable
+            {
                 print_stderr(format_args!(
                     "warning: sessions on gateway {gateway} are not included: {reason}"
                 ));
             }
-            format.show(&response.sessions.into_iter().map(SessionView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .sessions
+                    .into_iter()
+                    .map(SessionView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
-        SessionsCommand::Terminate { id: None, filter, dry_run } => {
+        SessionsCommand::Terminate {
+            id: None,
+            filter,
+            dry_run,
+        } => {
             let request = v1::BatchTerminateSessionsRequest {
                 group: filter.group.unwrap_or_default(),
                 resource: filter.resource.unwrap_or_default(),
@@ -157,9 +185,19 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
                 dry_run,
             };
             let response = with_deadline(sessions.batch_terminate(request)).await?;
-            let verb = if dry_run { "Would terminate" } else { "Terminated" };
+            let verb = if dry_run {
+                "Would terminate"
+            } else {
+                "Terminated"
+            };
             let message = format!("{verb} {}.", count_sessions(response.count));
-            format.show_result(&TerminatedSessions { count: response.count, dry_run }, message)?;
+            format.show_result(
+                &TerminatedSessions {
+                    count: response.count,
+                    dry_run,
+                },
+                message,
+            )?;
             match response.unreachable.first() {
                 Some(v1::UnreachableGateway { gateway, message }) => {
                     anyhow::bail!("sessions on gateway {gateway} are not included: {message}")
@@ -168,20 +206,25 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
             }
         }
         SessionsCommand::Terminate { id: Some(id), .. } => {
-            with_deadline(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() })).await?;
-            format
-                .show_result(&TerminatedSession { terminated: &id }, format_args!("Terminated session {id}."))
+            with_deadline(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() }))
+                .await?;
+            format.show_result(
+                &TerminatedSession { terminated: &id },
+                format_args!("Terminated session {id}."),
+            )
         }
-        SessionsCommand::Show { id } => {
-            format.show(&SessionView::from(with_deadline(sessions.get(v1::GetSessionRequest { id })).await?))
-        }
+        SessionsCommand::Show { id } => format.show(&SessionView::from(
+            with_deadline(sessions.get(v1::GetSessionRequest { id })).await?,
+        )),
     }
 }
 
 /// Reports the sessions that a change has left on old targets, if there are any. `group` is `None` for all groups.
 pub(crate) fn print_outdated_sessions(count: u32, group: Option<&str>) {
     if count > 0 {
-        let group = group.map(|group| format!(" --group {group}")).unwrap_or_default();
+        let group = group
+            .map(|group| format!(" --group {group}"))
+            .unwrap_or_default();
         print_stderr(format_args!(
             "warning: an earlier target or account is still in use by {}",
             count_sessions(count)

@@ -82,6 +82,8 @@ pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result
             ))
         }
         SiteCommand::Audit(args) => audit::search(args, format),
-        SiteCommand::AcceptFolder { folder, dir } => accept_folder::accept(folder, &dir.data_dir, format),
+        SiteCommand::AcceptFolder { folder, dir } => {
+            accept_folder::accept(folder, &dir.data_dir, format)
+        }
     }
 }

@@ -53,14 +53,27 @@ pub(crate) async fn run(args: VersionArgs, format: OutputFormat) -> anyhow::Resu
             Ok(Some(url)) => {
                 let result = gateway_version(&args.api).await;
                 let error = result.as_ref().err().map(|error| format!("{error:#}"));
-                gateway = Some(GatewayVersion { url, version: result.ok(), error });
+                gateway = Some(GatewayVersion {
+                    url,
+                    version: result.ok(),
+                    error,
+                });
             }
             Err(error) => print_stderr(format_args!("warning: {error:#}")),
         }
     }
-    let versions = VersionReport { client: ClientVersion { version: env!("CARGO_PKG_VERSION") }, gateway };
+    let versions = VersionReport {
+        client: ClientVersion {
+            version: env!("CARGO_PKG_VERSION"),
+        },
+        gateway,
+    };
     format.show(&versions)?;
-    if let Some(error) = versions.gateway.and_then(|gateway| gateway.error).filter(|_| format.is_table()) {
+    if let Some(error) = versions
+        .gateway
+        .and_then(|gateway| gateway.error)
+        .filter(|_| format.is_table())
+    {
         print_stderr(format_args!("warning: {error}"));
     }
     Ok(())
@@ -68,16 +81,29 @@ pub(crate) async fn run(args: VersionArgs, format: OutputFormat) -> anyhow::Resu
 
 async fn gateway_version(args: &ConnectionArgs) -> anyhow::Result<String> {
     let connection = args.connection_config()?;
-    let fetch = async { CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await };
-    let timed_out = |_| anyhow!("the gateway did not respond within {}s", GATEWAY_TIMEOUT.as_secs());
-    Ok(timeout(GATEWAY_TIMEOUT, fetch).await.map_err(timed_out)??.gateway.version)
+    let fetch =
+        async { CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await };
+    let timed_out = |_| {
+        anyhow!(
+            "the gateway did not respond within {}s",
+            GATEWAY_TIMEOUT.as_secs()
+        )
+    };
+    Ok(timeout(GATEWAY_TIMEOUT, fetch)
+        .await
+        .map_err(timed_out)??
+        .gateway
+        .version)
 }
 
 impl View for VersionReport {
     fn render(&self, page: &mut TextPage) {
         page.field("client", self.client.version);
         if let Some(GatewayVersion { url, version, .. }) = &self.gateway {
-            page.field("gateway", format_args!("{} ({url})", version.as_deref().unwrap_or("unknown")));
+            page.field(
+                "gateway",
+                format_args!("{} ({url})", version.as_deref().unwrap_or("unknown")),
+            );
         }
     }
 }

@@ -57,13 +57,23 @@ impl<'a> DemoCluster<'a> {
         display: &'a ProgressOutput,
     ) -> anyhow::Result<Self> {
         display.begin_step("Starting a gateway");
-        processes.spawn(GATEWAY, "gateway", &["--listen", "127.0.0.1:0"].map(String::from))?;
+        processes.spawn(
+            GATEWAY,
+            "gateway",
+            &["--listen", "127.0.0.1:0"].map(String::from),
+        )?;
         let gateway: DemoGateway = processes.wait_ready(GATEWAY).await?;
         let api = connect(&gateway, display).await?;
         display.print_event(&format!("Started a gateway at {}", gateway.url));
 
         display.begin_step("Starting 3 agents");
-        let mut demo = Self { processes, display, gateway, api, agent_ids: Vec::new() };
+        let mut demo = Self {
+            processes,
+            display,
+            gateway,
+            api,
+            agent_ids: Vec::new(),
+        };
         let token = demo.create_group().await?;
         for name in AGENTS {
             demo.spawn_agent(name, &["--token", &format!("@{}", token.display())])?;
@@ -74,7 +84,9 @@ impl<'a> DemoCluster<'a> {
         }
         display.begin_step("Waiting for the agents to form a group");
         let leader = demo.agent_name(&demo.wait_until(is_group_formed).await?.leader);
-        display.print_event(&format!("Started 3 agents in group \"{GROUP}\" (leader: {leader})"));
+        display.print_event(&format!(
+            "Started 3 agents in group \"{GROUP}\" (leader: {leader})"
+        ));
         Ok(demo)
     }
 
@@ -87,7 +99,8 @@ impl<'a> DemoCluster<'a> {
             match call(&self.api).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) if is_transient(&status) => {
-                    let is_timeout = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
+                    let is_timeout =
+                        matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
                     let reason = if is_timeout {
                         "request timed out".into()
                     } else {
@@ -102,8 +115,12 @@ impl<'a> DemoCluster<'a> {
     }
 
     pub(super) async fn group_status(&self) -> anyhow::Result<v1::GroupStatus> {
-        let request = v1::GetGroupStatusRequest { group: GROUP.into() };
-        let status = self.call_with_retry(async |api| api.groups().get_status(request.clone()).await).await;
+        let request = v1::GetGroupStatusRequest {
+            group: GROUP.into(),
+        };
+        let status = self
+            .call_with_retry(async |api| api.groups().get_status(request.clone()).await)
+            .await;
         status.context("failed to get the group status")
     }
 
@@ -135,7 +152,9 @@ impl<'a> DemoCluster<'a> {
             ..Default::default()
         };
         (self
-            .call_with_retry(async |api| ignore_already_exists(api.resources().create(request.clone()).await))
+            .call_with_retry(async |api| {
+                ignore_already_exists(api.resources().create(request.clone()).await)
+            })
             .await)
             .with_context(|| format!("failed to create resource {name}"))?;
         loop {
@@ -144,7 +163,10 @@ impl<'a> DemoCluster<'a> {
             if let Some(resource) =
                 resources.find(|resource| resource.name == name && !resource.listen.is_empty())
             {
-                return Ok(DemoEndpoint { resource: name, listen: resource.listen });
+                return Ok(DemoEndpoint {
+                    resource: name,
+                    listen: resource.listen,
+                });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -152,7 +174,11 @@ impl<'a> DemoCluster<'a> {
 
     /// The agent's name, or the ID itself if it is not one of the demo's agents.
     pub(super) fn agent_name(&self, id: &str) -> String {
-        self.agent_ids.iter().position(|known| known == id).map_or(id, |index| AGENTS[index]).to_owned()
+        self.agent_ids
+            .iter()
+            .position(|known| known == id)
+            .map_or(id, |index| AGENTS[index])
+            .to_owned()
     }
 
     /// Starts an enrolled agent again and returns its process ID, without waiting for it to be ready.
@@ -165,17 +191,26 @@ impl<'a> DemoCluster<'a> {
         let identity = ["--gateway", &self.gateway.url, "--ca", &ca, "--name", name];
         // A proxy from the environment could not reach a gateway on this machine's loopback interface.
         let network = ["--peer-listen", "127.0.0.1:0", "--proxy", "none"];
-        let arguments: Vec<_> =
-            identity.iter().chain(&network).chain(extra).map(|&word| word.to_owned()).collect();
+        let arguments: Vec<_> = identity
+            .iter()
+            .chain(&network)
+            .chain(extra)
+            .map(|&word| word.to_owned())
+            .collect();
         self.processes.spawn(name, "agent", &arguments)
     }
 
     /// Creates the group and returns the path of a registration token for its agents.
     async fn create_group(&self) -> anyhow::Result<PathBuf> {
-        let request =
-            v1::CreateGroupRequest { name: GROUP.into(), customer: String::new(), ..Default::default() };
+        let request = v1::CreateGroupRequest {
+            name: GROUP.into(),
+            customer: String::new(),
+            ..Default::default()
+        };
         (self
-            .call_with_retry(async |api| ignore_already_exists(api.groups().create(request.clone()).await))
+            .call_with_retry(async |api| {
+                ignore_already_exists(api.groups().create(request.clone()).await)
+            })
             .await)
             .context("failed to create the group")?;
         let request = v1::CreateTokenRequest {
@@ -184,10 +219,15 @@ impl<'a> DemoCluster<'a> {
             max_uses: u32::try_from(AGENTS.len())?,
             ..Default::default()
         };
-        let response = self.call_with_retry(async |api| api.tokens().create(request.clone()).await).await;
-        let token = response.context("failed to create a registration token")?.token;
+        let response = self
+            .call_with_retry(async |api| api.tokens().create(request.clone()).await)
+            .await;
+        let token = response
+            .context("failed to create a registration token")?
+            .token;
         let path = self.processes.directory().join("agents.jwt");
-        fs::write(&path, token).with_context(|| format!("failed to write token file {}", path.display()))?;
+        fs::write(&path, token)
+            .with_context(|| format!("failed to write token file {}", path.display()))?;
         Ok(path)
     }
 }
@@ -243,7 +283,9 @@ fn is_group_formed(status: &v1::GroupStatus) -> bool {
             && agent.revision >= status.revision
             && matches!(agent.role(), v1::MemberRole::Leader | v1::MemberRole::Voter)
     };
-    has_leader(status) && status.members.len() == AGENTS.len() && status.members.iter().all(is_ready)
+    has_leader(status)
+        && status.members.len() == AGENTS.len()
+        && status.members.iter().all(is_ready)
 }
 
 #[cfg(test)]
@@ -252,11 +294,21 @@ mod tests {
 
     #[test]
     fn only_errors_that_slowness_can_cause_are_retried() {
-        for code in [Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable, Code::FailedPrecondition] {
+        for code in [
+            Code::Cancelled,
+            Code::DeadlineExceeded,
+            Code::Unavailable,
+            Code::FailedPrecondition,
+        ] {
             assert!(is_transient(&Status::new(code, "")), "{code}");
         }
         assert!(is_transient(&Status::from_error("connection reset".into())));
-        for code in [Code::InvalidArgument, Code::Unauthenticated, Code::NotFound, Code::Internal] {
+        for code in [
+            Code::InvalidArgument,
+            Code::Unauthenticated,
+            Code::NotFound,
+            Code::Internal,
+        ] {
             assert!(!is_transient(&Status::new(code, "")), "{code}");
         }
     }

@@ -13,7 +13,11 @@ use crate::exit::CliError;
 const RESOURCE: &str = "service";
 /// The connection results that prove the target is unreachable. Timeouts and other results are excluded,
 /// because a slow agent or a broken tunnel can cause them too.
-const DEFINITE_FAILURES: [OpenResult; 3] = [OpenResult::Refused, OpenResult::DnsFailed, OpenResult::Denied];
+const DEFINITE_FAILURES: [OpenResult; 3] = [
+    OpenResult::Refused,
+    OpenResult::DnsFailed,
+    OpenResult::Denied,
+];
 
 /// The result in the `--json` output.
 #[derive(Debug, Serialize)]
@@ -34,24 +38,48 @@ pub(super) async fn publish(
 ) -> anyhow::Result<(DemoEndpoint, PublishReport)> {
     demo.display.begin_step(&format!("Publishing {target}"));
     let endpoint = demo.create_resource(RESOURCE, target.to_string()).await?;
-    demo.display.begin_step(&format!("Checking that the agents can reach {target}"));
+    demo.display
+        .begin_step(&format!("Checking that the agents can reach {target}"));
     check_reachable(demo, target).await?;
     let status = demo.wait_until(has_leader).await?;
-    demo.display.print_event(&format!("{target} is now reachable at {}", endpoint.listen));
+    demo.display
+        .print_event(&format!("{target} is now reachable at {}", endpoint.listen));
     let leader = demo.agent_name(&status.leader);
     let target = target.to_string();
-    Ok((endpoint, PublishReport { members: AGENTS.len(), leader, revision: status.revision, target }))
+    Ok((
+        endpoint,
+        PublishReport {
+            members: AGENTS.len(),
+            leader,
+            revision: status.revision,
+            target,
+        },
+    ))
 }
 
 /// Checks that the agents can reach `target`, using their TCP health check, which sends it no data.
 async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Result<()> {
-    let request = v1::TestResourceRequest { group: GROUP.into(), name: RESOURCE.into() };
-    let is_definite = |result: &str| DEFINITE_FAILURES.iter().any(|failure| failure.as_str() == result);
+    let request = v1::TestResourceRequest {
+        group: GROUP.into(),
+        name: RESOURCE.into(),
+    };
+    let is_definite = |result: &str| {
+        DEFINITE_FAILURES
+            .iter()
+            .any(|failure| failure.as_str() == result)
+    };
     loop {
-        let response = demo.call_with_retry(async |api| api.resources().test(request.clone()).await).await;
-        let results = response.with_context(|| format!("failed to test the connection to {target}"))?.results;
+        let response = demo
+            .call_with_retry(async |api| api.resources().test(request.clone()).await)
+            .await;
+        let results = response
+            .with_context(|| format!("failed to test the connection to {target}"))?
+            .results;
         // The agents share one machine, so one agent's answer holds for all of them.
-        if results.iter().any(|agent| agent.result == OpenResult::Ok.as_str()) {
+        if results
+            .iter()
+            .any(|agent| agent.result == OpenResult::Ok.as_str())
+        {
             return Ok(());
         }
         let error = match results.iter().find(|agent| is_definite(&agent.result)) {
@@ -60,12 +88,14 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
         };
         if let Some(error) = error {
             let hint = "Check that the address is correct and that the service is running and reachable from this machine.";
-            return Err(
-                CliError::unreachable(format!("the agents cannot reach {target}: {error}\n{hint}")).into()
-            );
+            return Err(CliError::unreachable(format!(
+                "the agents cannot reach {target}: {error}\n{hint}"
+            ))
+            .into());
         }
         if let Some(agent) = results.first() {
-            demo.display.set_detail(&format!("retrying: {}", agent.message));
+            demo.display
+                .set_detail(&format!("retrying: {}", agent.message));
         }
         sleep(POLL_INTERVAL * 5).await;
     }
@@ -77,5 +107,10 @@ fn health_check_error(status: &v1::GroupStatus) -> Option<String> {
         let health = agent.problems.first()?.health.as_ref()?;
         (health.status() == v1::HealthStatus::Down).then(|| health.message.clone())
     };
-    status.members.iter().map(error).collect::<Option<Vec<_>>>()?.pop()
+    status
+        .members
+        .iter()
+        .map(error)
+        .collect::<Option<Vec<_>>>()?
+        .pop()
 }

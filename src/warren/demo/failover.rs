@@ -46,7 +46,11 @@ pub(super) async fn run(
     ));
 
     let stats = Arc::new(SessionStats::default());
-    let client = LoadClient { echo: echo.listen.clone(), web: web.listen.clone(), stats: stats.clone() };
+    let client = LoadClient {
+        echo: echo.listen.clone(),
+        web: web.listen.clone(),
+        stats: stats.clone(),
+    };
     demonstrate_balancing(demo, &client, sessions).await?;
 
     display.begin_step("Opening connections to keep the agents busy");
@@ -56,12 +60,17 @@ pub(super) async fn run(
     let victim = demo.agent_name(&victim_id);
     let killed = Instant::now();
     demo.processes.kill(&victim).await?;
-    let kill = AgentKill { agent: victim_id.clone(), exited_at: Instant::now() };
+    let kill = AgentKill {
+        agent: victim_id.clone(),
+        exited_at: Instant::now(),
+    };
     display.print_event(&format!("Killed the busiest agent, {victim}, with SIGKILL"));
 
     display.begin_step("Waiting for failover");
-    let (session_ms, config_ms) =
-        tokio::join!(time_first_session(&client, killed), time_first_config_change(demo, killed));
+    let (session_ms, config_ms) = tokio::join!(
+        time_first_session(&client, killed),
+        time_first_config_change(demo, killed)
+    );
     let config_ms = config_ms?;
     display.print_event(&format!(
         "Failed over: first new connection after {session_ms} ms, first config change after {config_ms} ms"
@@ -72,9 +81,11 @@ pub(super) async fn run(
     display.begin_step(&format!("Restarting {victim}"));
     let restarted_ms = unix_now_ms();
     demo.restart_agent(&victim)?;
-    let returned_ms = wait_for_session_on(demo, &stats, &victim_id, restarted_ms).await? - restarted_ms;
-    display
-        .print_event(&format!("Restarted {victim}; it was serving connections again after {returned_ms} ms"));
+    let returned_ms =
+        wait_for_session_on(demo, &stats, &victim_id, restarted_ms).await? - restarted_ms;
+    display.print_event(&format!(
+        "Restarted {victim}; it was serving connections again after {returned_ms} ms"
+    ));
 
     display.begin_step("Collecting results");
     background.stop().await;
@@ -112,13 +123,25 @@ async fn demonstrate_balancing(
 ) -> anyhow::Result<()> {
     let stats = &client.stats;
     demo.display.begin_step("Opening connections");
-    tokio::join!(load::run_sessions(client, sessions), wait_for_attempts(demo, stats, 0, sessions.into()));
+    tokio::join!(
+        load::run_sessions(client, sessions),
+        wait_for_attempts(demo, stats, 0, sessions.into())
+    );
     record_all_sessions(demo, stats).await?;
     let spread = stats.sessions_per_agent();
-    let share = |id: &String| format!("{} on {}", spread.get(id).unwrap_or(&0), demo.agent_name(id));
+    let share = |id: &String| {
+        format!(
+            "{} on {}",
+            spread.get(id).unwrap_or(&0),
+            demo.agent_name(id)
+        )
+    };
     let shares: Vec<_> = demo.agent_ids.iter().map(share).collect();
     let total: u64 = spread.values().sum();
-    demo.display.print_event(&format!("Load balanced {total} connections: {}", shares.join(", ")));
+    demo.display.print_event(&format!(
+        "Load balanced {total} connections: {}",
+        shares.join(", ")
+    ));
     Ok(())
 }
 
@@ -137,7 +160,11 @@ async fn wait_for_attempts(demo: &DemoCluster<'_>, stats: &SessionStats, start: 
 /// The ID of the agent with the most open sessions.
 async fn busiest_agent(demo: &DemoCluster<'_>) -> anyhow::Result<String> {
     let agents = demo.group_status().await?.members;
-    Ok(agents.into_iter().max_by_key(|agent| agent.sessions).context("the group has no agents")?.id)
+    Ok(agents
+        .into_iter()
+        .max_by_key(|agent| agent.sessions)
+        .context("the group has no agents")?
+        .id)
 }
 
 /// Milliseconds from the kill to the first response on a connection that was opened after it.
@@ -156,7 +183,9 @@ async fn time_first_config_change(demo: &DemoCluster<'_>, killed: Instant) -> an
         description: Some("Sample web server".into()),
         ..Default::default()
     };
-    (demo.call_with_retry(async |api| api.resources().update(request.clone()).await).await)
+    (demo
+        .call_with_retry(async |api| api.resources().update(request.clone()).await)
+        .await)
         .context("failed to change the configuration after the agent was killed")?;
     Ok(ceil_millis(killed.elapsed()))
 }
@@ -169,7 +198,10 @@ async fn wait_for_session_on(
     agent: &str,
     since_ms: u64,
 ) -> anyhow::Result<u64> {
-    let request = v1::ListSessionsRequest { agent: agent.into(), ..list_request(RECENT_SESSIONS) };
+    let request = v1::ListSessionsRequest {
+        agent: agent.into(),
+        ..list_request(RECENT_SESSIONS)
+    };
     loop {
         record_sessions(demo, stats, &request).await?;
         if let Some(opened_ms) = stats.first_session_since(agent, since_ms) {
@@ -196,12 +228,19 @@ async fn record_sessions(
     stats: &SessionStats,
     request: &v1::ListSessionsRequest,
 ) -> anyhow::Result<String> {
-    let page = demo.call_with_retry(async |api| api.sessions().list(request.clone()).await).await;
+    let page = demo
+        .call_with_retry(async |api| api.sessions().list(request.clone()).await)
+        .await;
     let page = page.context("failed to list sessions")?;
     stats.add_gateway_records(page.sessions);
     Ok(page.next_page_token)
 }
 
 fn list_request(page_size: u32) -> v1::ListSessionsRequest {
-    v1::ListSessionsRequest { group: GROUP.into(), include_closed: true, page_size, ..Default::default() }
+    v1::ListSessionsRequest {
+        group: GROUP.into(),
+        include_closed: true,
+        page_size,
+        ..Default::default()
+    }
 }

@@ -102,7 +102,9 @@ impl LoadClient {
                 }
             };
         }
-        let Some(mut session) = self.open_echo_session(started).await else { return false };
+        let Some(mut session) = self.open_echo_session(started).await else {
+            return false;
+        };
         for _ in 1..ROUND_TRIPS {
             sleep(MESSAGE_INTERVAL).await;
             if let Err(failure) = session.echo_once().await {
@@ -167,12 +169,18 @@ mod tests {
     async fn run_sessions_opens_requested_count() {
         let targets = SampleServices::start().await.unwrap();
         let stats = Arc::new(SessionStats::default());
-        let client =
-            LoadClient { echo: targets.echo.to_string(), web: targets.web.to_string(), stats: stats.clone() };
+        let client = LoadClient {
+            echo: targets.echo.to_string(),
+            web: targets.web.to_string(),
+            stats: stats.clone(),
+        };
         run_sessions(&client, 50).await;
         assert_eq!(
             stats.totals(None, str::to_owned),
-            SessionTotals { opened: 50, ..SessionTotals::default() }
+            SessionTotals {
+                opened: 50,
+                ..SessionTotals::default()
+            }
         );
         assert_eq!(stats.open_attempts(), 50);
         let background = BackgroundLoad::start(&client);

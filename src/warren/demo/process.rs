@@ -48,7 +48,10 @@ pub(super) struct ExitedProcess {
 
 impl ChildProcesses {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_owned(), children: RefCell::default() }
+        Self {
+            directory: directory.to_owned(),
+            children: RefCell::default(),
+        }
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -56,7 +59,12 @@ impl ChildProcesses {
     }
 
     /// Starts `warren ROLE ARGUMENTS` and returns its process ID.
-    pub(super) fn spawn(&self, name: &str, role: &str, arguments: &[String]) -> anyhow::Result<u32> {
+    pub(super) fn spawn(
+        &self,
+        name: &str,
+        role: &str,
+        arguments: &[String],
+    ) -> anyhow::Result<u32> {
         let log = self.file_path(name, "log");
         let ready_file = self.file_path(name, "ready");
         ready_file::remove(&ready_file)?;
@@ -66,7 +74,9 @@ impl ChildProcesses {
         // The user's own settings must not affect the demo's processes.
         let unprefixed = ["REGISTRATION_JWT", "NAME", "APP_HOST", "APP_PORT"];
         for (variable, _) in std::env::vars_os() {
-            if variable.to_str().is_some_and(|name| name.starts_with("WARREN_") || unprefixed.contains(&name))
+            if variable
+                .to_str()
+                .is_some_and(|name| name.starts_with("WARREN_") || unprefixed.contains(&name))
             {
                 command.env_remove(variable);
             }
@@ -83,13 +93,19 @@ impl ChildProcesses {
             .kill_on_drop(true);
         // Ctrl-C at the terminal must reach only the demo, which then stops its processes.
         system::use_new_process_group(&mut command);
-        let child = command.spawn().with_context(|| format!("failed to start {name}"))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("failed to start {name}"))?;
         self.children.borrow_mut().insert(name.to_owned(), child);
         self.pid(name)
     }
 
     pub(super) fn pid(&self, name: &str) -> anyhow::Result<u32> {
-        self.children.borrow().get(name).and_then(Child::id).with_context(|| format!("{name} is not running"))
+        self.children
+            .borrow()
+            .get(name)
+            .and_then(Child::id)
+            .with_context(|| format!("{name} is not running"))
     }
 
     /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no timeout.
@@ -107,8 +123,9 @@ impl ChildProcesses {
     /// Waits until a process exits that was not killed with [`Self::kill`]. Cancel safe.
     pub(super) async fn next_exit(&self) -> anyhow::Result<ExitedProcess> {
         loop {
-            if let Some((name, status)) =
-                self.take_exited_child().context("failed to get the status of a child process")?
+            if let Some((name, status)) = self
+                .take_exited_child()
+                .context("failed to get the status of a child process")?
             {
                 let log = fs::read_to_string(self.file_path(&name, "log")).unwrap_or_default();
                 return Ok(ExitedProcess { name, status, log });
@@ -121,7 +138,10 @@ impl ChildProcesses {
     pub(super) async fn kill(&self, name: &str) -> anyhow::Result<()> {
         let child = self.children.borrow_mut().remove(name);
         let mut child = child.with_context(|| format!("{name} is not running"))?;
-        child.kill().await.with_context(|| format!("failed to kill {name}"))
+        child
+            .kill()
+            .await
+            .with_context(|| format!("failed to kill {name}"))
     }
 
     /// Kills all processes and waits until they have exited. Their data is about to be deleted, so a graceful
@@ -162,6 +182,9 @@ impl fmt::Display for ExitedProcess {
         if !lines.is_empty() {
             f.write_str("; last log lines:")?;
         }
-        lines.iter().rev().try_for_each(|line| write!(f, "\n  {line}"))
+        lines
+            .iter()
+            .rev()
+            .try_for_each(|line| write!(f, "\n  {line}"))
     }
 }

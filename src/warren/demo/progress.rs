@@ -39,7 +39,11 @@ struct ProgressStep {
 
 impl ProgressOutput {
     pub(super) fn new(on_stderr: bool) -> Self {
-        Self { started: Instant::now(), on_stderr, step: RefCell::new(None) }
+        Self {
+            started: Instant::now(),
+            on_stderr,
+            step: RefCell::new(None),
+        }
     }
 
     /// Starts a step, replacing the current one.
@@ -72,7 +76,11 @@ impl ProgressOutput {
     }
 
     pub(super) fn end_step(&self) {
-        if let Some(ProgressStep { spinner: Some(spinner), .. }) = self.step.take() {
+        if let Some(ProgressStep {
+            spinner: Some(spinner),
+            ..
+        }) = self.step.take()
+        {
             spinner.finish_and_clear();
         }
     }
@@ -87,7 +95,11 @@ impl ProgressOutput {
         self.end_step();
         for line in lines {
             // Keep running if the output is closed.
-            let _ = if self.on_stderr { writeln!(stderr(), "{line}") } else { writeln!(stdout(), "{line}") };
+            let _ = if self.on_stderr {
+                writeln!(stderr(), "{line}")
+            } else {
+                writeln!(stdout(), "{line}")
+            };
         }
     }
 

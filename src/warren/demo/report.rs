@@ -38,20 +38,29 @@ pub(super) struct SessionCounts {
 impl FailoverReport {
     /// Returns one line with the totals, followed by the first few unexpected failures.
     pub(super) fn summary(&self) -> Vec<String> {
-        let SessionCounts { opened, failed_open, cut_by_kill } = &self.sessions;
+        let SessionCounts {
+            opened,
+            failed_open,
+            cut_by_kill,
+        } = &self.sessions;
         let totals = format!(
             "Result: {opened} connections opened, {failed_open} failed, {cut_by_kill} reset when {} was killed.",
             self.killed
         );
-        let failures =
-            self.unexpected_failures.iter().take(MAX_FAILURES_SHOWN).map(|failure| format!("  {failure}"));
+        let failures = self
+            .unexpected_failures
+            .iter()
+            .take(MAX_FAILURES_SHOWN)
+            .map(|failure| format!("  {failure}"));
         std::iter::once(totals).chain(failures).collect()
     }
 }
 
 /// Returns the current Unix time in milliseconds.
 pub(super) fn unix_now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -65,7 +74,11 @@ mod tests {
             members: 3,
             leader: "agent-1".into(),
             revision: 4,
-            sessions: SessionCounts { opened: 9, failed_open: 0, cut_by_kill: 2 },
+            sessions: SessionCounts {
+                opened: 9,
+                failed_open: 0,
+                cut_by_kill: 2,
+            },
             spread: BTreeMap::from([("agent-1".into(), 5), ("agent-2".into(), 4)]),
             first_session_after_kill_ms: 3,
             config_after_kill_ms: 40,

@@ -34,8 +34,14 @@ pub(super) struct SessionFailure {
 impl EchoSession {
     /// Connects and echoes one message, which proves that the session reached the target.
     pub(super) async fn open(address: &str) -> Result<Self, SessionFailure> {
-        let stream = connect(address).await.map_err(|error| SessionFailure { caller: None, error })?;
-        let mut session = Self { stream, messages_sent: 0 };
+        let stream = connect(address).await.map_err(|error| SessionFailure {
+            caller: None,
+            error,
+        })?;
+        let mut session = Self {
+            stream,
+            messages_sent: 0,
+        };
         session.echo_once().await?;
         Ok(session)
     }
@@ -52,9 +58,14 @@ impl EchoSession {
 
 /// Fetches the sample web page over a new connection.
 pub(super) async fn fetch_page(address: &str) -> Result<(), SessionFailure> {
-    let mut stream = connect(address).await.map_err(|error| SessionFailure { caller: None, error })?;
+    let mut stream = connect(address).await.map_err(|error| SessionFailure {
+        caller: None,
+        error,
+    })?;
     let caller = stream.local_addr().ok();
-    http_get(&mut stream, address).await.map_err(|error| SessionFailure { caller, error })
+    http_get(&mut stream, address)
+        .await
+        .map_err(|error| SessionFailure { caller, error })
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
@@ -64,14 +75,21 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
 }
 
 async fn round_trip(stream: &mut TcpStream, number: u64) -> io::Result<()> {
-    let message: Vec<u8> = number.to_le_bytes().into_iter().cycle().take(MESSAGE_BYTES).collect();
+    let message: Vec<u8> = number
+        .to_le_bytes()
+        .into_iter()
+        .cycle()
+        .take(MESSAGE_BYTES)
+        .collect();
     stream.write_all(&message).await?;
     let mut response = vec![0; MESSAGE_BYTES];
     stream.read_exact(&mut response).await?;
     if response == message {
         Ok(())
     } else {
-        Err(io::Error::other("the echo response did not match the request"))
+        Err(io::Error::other(
+            "the echo response did not match the request",
+        ))
     }
 }
 
@@ -83,8 +101,15 @@ async fn http_get(stream: &mut TcpStream, address: &str) -> io::Result<()> {
     if response.starts_with("HTTP/1.1 200") && response.ends_with(PAGE) {
         return Ok(());
     }
-    let kind = if response.is_empty() { io::ErrorKind::UnexpectedEof } else { io::ErrorKind::InvalidData };
-    Err(io::Error::new(kind, "the HTTP response was missing or incomplete"))
+    let kind = if response.is_empty() {
+        io::ErrorKind::UnexpectedEof
+    } else {
+        io::ErrorKind::InvalidData
+    };
+    Err(io::Error::new(
+        kind,
+        "the HTTP response was missing or incomplete",
+    ))
 }
 
 #[cfg(test)]

@@ -27,7 +27,11 @@ impl SampleServices {
         let web = bind().await?;
         let addresses = (echo.local_addr()?, web.local_addr()?);
         let tasks = [tokio::spawn(serve_echo(echo)), tokio::spawn(serve_web(web))];
-        Ok(Self { echo: addresses.0, web: addresses.1, tasks })
+        Ok(Self {
+            echo: addresses.0,
+            web: addresses.1,
+            tasks,
+        })
     }
 }
 
@@ -38,7 +42,9 @@ impl Drop for SampleServices {
 }
 
 async fn bind() -> anyhow::Result<TcpListener> {
-    TcpListener::bind("127.0.0.1:0").await.context("failed to listen on 127.0.0.1")
+    TcpListener::bind("127.0.0.1:0")
+        .await
+        .context("failed to listen on 127.0.0.1")
 }
 
 async fn serve_echo(listener: TcpListener) {

@@ -68,13 +68,23 @@ impl SessionStats {
     /// Returns how many sessions have opened or failed to open so far.
     pub(super) fn open_attempts(&self) -> u64 {
         let inner = self.0.lock();
-        inner.opened + inner.failures.iter().filter(|failure| !failure.was_open).count() as u64
+        inner.opened
+            + inner
+                .failures
+                .iter()
+                .filter(|failure| !failure.was_open)
+                .count() as u64
     }
 
     /// Records a session that failed to open or, if `was_open`, was interrupted.
     pub(super) fn record_failure(&self, started: Instant, cause: SessionFailure, was_open: bool) {
         let started_ms = unix_now_ms().saturating_sub(ceil_millis(started.elapsed()));
-        self.0.lock().failures.push(FailedSession { started, started_ms, cause, was_open });
+        self.0.lock().failures.push(FailedSession {
+            started,
+            started_ms,
+            cause,
+            was_open,
+        });
     }
 
     /// Adds or updates session records from the gateway.
@@ -82,20 +92,45 @@ impl SessionStats {
         let mut inner = self.0.lock();
         for session in sessions {
             let v1::Session {
-                id, caller_address: caller, agent_id: last_tried, start_time, attempts, ..
+                id,
+                caller_address: caller,
+                agent_id: last_tried,
+                start_time,
+                attempts,
+                ..
             } = session;
             let opened_ms = time::to_millis(start_time);
             // The record names the last agent tried, which served the session only if that attempt succeeded.
-            let was_served = attempts.last().is_some_and(|attempt| attempt.result == "ok");
-            let agent = if was_served { last_tried.clone() } else { String::new() };
-            inner.records.insert(id, GatewayRecord { caller, agent, last_tried, opened_ms });
+            let was_served = attempts
+                .last()
+                .is_some_and(|attempt| attempt.result == "ok");
+            let agent = if was_served {
+                last_tried.clone()
+            } else {
+                String::new()
+            };
+            inner.records.insert(
+                id,
+                GatewayRecord {
+                    caller,
+                    agent,
+                    last_tried,
+                    opened_ms,
+                },
+            );
         }
     }
 
     /// Returns how many sessions each agent has served, by agent ID.
     pub(super) fn sessions_per_agent(&self) -> BTreeMap<String, u64> {
         let mut spread = BTreeMap::new();
-        for record in self.0.lock().records.values().filter(|record| !record.agent.is_empty()) {
+        for record in self
+            .0
+            .lock()
+            .records
+            .values()
+            .filter(|record| !record.agent.is_empty())
+        {
             *spread.entry(record.agent.clone()).or_default() += 1;
         }
         spread
@@ -104,8 +139,10 @@ impl SessionStats {
     /// Returns the start time of the first session that `agent` served at or after `since_ms` (Unix times).
     pub(super) fn first_session_since(&self, agent: &str, since_ms: u64) -> Option<u64> {
         let inner = self.0.lock();
-        let later =
-            inner.records.values().filter(|record| record.agent == agent && record.opened_ms >= since_ms);
+        let later = inner
+            .records
+            .values()
+            .filter(|record| record.agent == agent && record.opened_ms >= since_ms);
         later.map(|record| record.opened_ms).min()
     }
 
@@ -118,13 +155,18 @@ impl SessionStats {
         agent_name: impl Fn(&str) -> String,
     ) -> SessionTotals {
         let inner = self.0.lock();
-        let mut totals = SessionTotals { opened: inner.opened, ..SessionTotals::default() };
+        let mut totals = SessionTotals {
+            opened: inner.opened,
+            ..SessionTotals::default()
+        };
         for failure in &inner.failures {
             if kill.is_some_and(|kill| inner.is_caused_by_kill(kill, failure)) {
                 totals.cut_by_kill += 1;
             } else {
                 totals.failed_open += 1;
-                totals.unexpected_failures.push(inner.describe(failure, &agent_name));
+                totals
+                    .unexpected_failures
+                    .push(inner.describe(failure, &agent_name));
             }
         }
         totals
@@ -136,20 +178,33 @@ impl SessionStatsInner {
     fn find_record(&self, failure: &FailedSession) -> Option<&GatewayRecord> {
         let caller = failure.cause.caller?.to_string();
         // Client ports are reused, so take the record that is closest in time.
-        let records = self.records.values().filter(|record| record.caller == caller);
+        let records = self
+            .records
+            .values()
+            .filter(|record| record.caller == caller);
         records.min_by_key(|record| record.opened_ms.abs_diff(failure.started_ms))
     }
 
     fn is_caused_by_kill(&self, kill: &AgentKill, failure: &FailedSession) -> bool {
         failure.started <= kill.exited_at
-            && self.find_record(failure).is_some_and(|record| record.last_tried == kill.agent)
+            && self
+                .find_record(failure)
+                .is_some_and(|record| record.last_tried == kill.agent)
     }
 
     fn describe(&self, failure: &FailedSession, agent_name: impl Fn(&str) -> String) -> String {
-        let event = if failure.was_open { "was interrupted" } else { "failed to open" };
-        let agent =
-            self.find_record(failure).map(|record| record.last_tried.as_str()).filter(|id| !id.is_empty());
-        let via = agent.map(|id| format!(" via {}", agent_name(id))).unwrap_or_default();
+        let event = if failure.was_open {
+            "was interrupted"
+        } else {
+            "failed to open"
+        };
+        let agent = self
+            .find_record(failure)
+            .map(|record| record.last_tried.as_str())
+            .filter(|id| !id.is_empty());
+        let via = agent
+            .map(|id| format!(" via {}", agent_name(id)))
+            .unwrap_or_default();
         format!("connection{via} {event}: {}", failure.cause.error)
     }
 }
@@ -174,7 +229,11 @@ mod tests {
     }
 
     fn attempt(chosen: &str, result: &str) -> v1::Attempt {
-        v1::Attempt { agent_id: chosen.into(), result: result.into(), ..Default::default() }
+        v1::Attempt {
+            agent_id: chosen.into(),
+            result: result.into(),
+            ..Default::default()
+        }
     }
 
     fn failed(port: u16) -> SessionFailure {
@@ -190,9 +249,15 @@ mod tests {
         let started = Instant::now();
         let now = unix_now_ms();
         // The first client's address was previously used by another client.
-        stats.add_gateway_records(vec![session(9, 10, "b", now - 60_000), session(1, 10, "a", now)]);
+        stats.add_gateway_records(vec![
+            session(9, 10, "b", now - 60_000),
+            session(1, 10, "a", now),
+        ]);
         stats.add_gateway_records(vec![session(2, 11, "b", now), session(3, 12, "a", now)]);
-        let kill = AgentKill { agent: "a".into(), exited_at: started + Duration::from_millis(5) };
+        let kill = AgentKill {
+            agent: "a".into(),
+            exited_at: started + Duration::from_millis(5),
+        };
         let later = started + Duration::from_millis(6);
         stats.record_failure(started, failed(10), true);
         stats.record_failure(started, failed(11), true);
@@ -200,9 +265,18 @@ mod tests {
         stats.record_failure(started, failed(99), false);
         stats.record_open();
         let totals = stats.totals(Some(&kill), str::to_uppercase);
-        assert_eq!((totals.opened, totals.cut_by_kill, totals.failed_open), (1, 1, 3));
-        assert_eq!(totals.unexpected_failures[0], "connection via B was interrupted: connection reset");
-        assert_eq!(totals.unexpected_failures[2], "connection failed to open: connection reset");
+        assert_eq!(
+            (totals.opened, totals.cut_by_kill, totals.failed_open),
+            (1, 1, 3)
+        );
+        assert_eq!(
+            totals.unexpected_failures[0],
+            "connection via B was interrupted: connection reset"
+        );
+        assert_eq!(
+            totals.unexpected_failures[2],
+            "connection failed to open: connection reset"
+        );
         assert_eq!(stats.open_attempts(), 3);
         assert_eq!(stats.totals(None, str::to_owned).failed_open, 4);
     }
@@ -215,9 +289,14 @@ mod tests {
         last_tried.attempts = vec![attempt("b", "refused"), attempt("a", "tunnel_lost")];
         stats.add_gateway_records(vec![last_tried]);
         stats.record_failure(started, failed(10), false);
-        let kill = AgentKill { agent: "a".into(), exited_at: started };
+        let kill = AgentKill {
+            agent: "a".into(),
+            exited_at: started,
+        };
         assert_eq!(stats.totals(Some(&kill), str::to_uppercase).cut_by_kill, 1);
-        assert!(stats.sessions_per_agent().is_empty() && stats.first_session_since("a", 0).is_none());
+        assert!(
+            stats.sessions_per_agent().is_empty() && stats.first_session_since("a", 0).is_none()
+        );
     }
 
     #[test]

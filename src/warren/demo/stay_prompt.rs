@@ -19,7 +19,9 @@ pub(super) async fn ask_to_keep_running(display: &ProgressOutput) -> bool {
         return false;
     }
     let seconds = PROMPT_TIMEOUT.as_secs();
-    let offer = format!("Press Enter within {seconds} seconds to keep the demo running and try it yourself.");
+    let offer = format!(
+        "Press Enter within {seconds} seconds to keep the demo running and try it yourself."
+    );
     display.print_lines(&[offer]);
     let (sender, answer) = oneshot::channel();
     // Tokio's stdin would block the runtime's shutdown until the user answers.
@@ -32,7 +34,8 @@ pub(super) async fn ask_to_keep_running(display: &ProgressOutput) -> bool {
 #[cfg(unix)]
 fn may_read_terminal() -> bool {
     use rustix::{io::ioctl_fionread, process::getpgrp, termios::tcgetpgrp};
-    tcgetpgrp(stdin()).is_ok_and(|foreground| foreground == getpgrp()) && ioctl_fionread(stdin()) == Ok(0)
+    tcgetpgrp(stdin()).is_ok_and(|foreground| foreground == getpgrp())
+        && ioctl_fionread(stdin()) == Ok(0)
 }
 
 /// Elsewhere, a command that was typed ahead cannot be detected.

@@ -51,7 +51,10 @@ pub(super) struct ServiceReadyFile {
 
 impl PlanExecutor<'_> {
     /// Applies each step in order. Returns the service's ready file if the plan waits for it.
-    pub(super) async fn apply(&self, plan: &InstallPlan) -> anyhow::Result<Option<ServiceReadyFile>> {
+    pub(super) async fn apply(
+        &self,
+        plan: &InstallPlan,
+    ) -> anyhow::Result<Option<ServiceReadyFile>> {
         let count = plan.steps.len();
         let mut ready = None;
         for (index, step) in plan.steps.iter().enumerate() {
@@ -78,26 +81,38 @@ impl PlanExecutor<'_> {
     async fn apply_step(&self, step: &InstallStep) -> anyhow::Result<()> {
         let machine = self.machine;
         match step {
-            InstallStep::CreateDir { path, mode, owner } => machine.create_dir(path, *mode, *owner).await,
-            InstallStep::Write { path, mode, owner, content } => {
-                machine.write_file(path, *mode, *owner, content).await
+            InstallStep::CreateDir { path, mode, owner } => {
+                machine.create_dir(path, *mode, *owner).await
             }
+            InstallStep::Write {
+                path,
+                mode,
+                owner,
+                content,
+            } => machine.write_file(path, *mode, *owner, content).await,
             InstallStep::Touch(path) => machine.touch_as_service_user(path).await,
             InstallStep::BackUp { path, to } => machine.back_up(path, to).await,
             InstallStep::Remove(path) => Ok(machine.remove_file(path)?),
             InstallStep::RemoveDirAll(path) => Ok(machine.remove_dir_all(path)?),
             InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) => {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty
+                    ) =>
+                {
                     Ok(())
                 }
                 result => Ok(result?),
             },
             InstallStep::Run(argv) => match machine.run(argv).await {
-                Err(error) if argv.iter().any(|word| word == "restart") => {
-                    Err(error.context(self.append_log_tail("the service failed to start".to_owned()).await))
-                }
+                Err(error) if argv.iter().any(|word| word == "restart") => Err(error.context(
+                    self.append_log_tail("the service failed to start".to_owned())
+                        .await,
+                )),
                 Err(error) if argv.iter().any(|word| word == "reload") => {
-                    let message = "the service could not switch to the new binary or config".to_owned();
+                    let message =
+                        "the service could not switch to the new binary or config".to_owned();
                     Err(error.context(self.append_log_tail(message).await))
                 }
                 result => result,
@@ -126,7 +141,9 @@ impl PlanExecutor<'_> {
                     Some(3) => Exit::Refused,
                     _ => Exit::Failed,
                 };
-                let message = self.append_log_tail(format!("{unit} exited and will not be restarted")).await;
+                let message = self
+                    .append_log_tail(format!("{unit} exited and will not be restarted"))
+                    .await;
                 return Err(CliError::new(exit, message).into());
             }
             if Instant::now() > deadline {
@@ -155,7 +172,11 @@ impl PlanExecutor<'_> {
 
     /// Checks that the agent left its group. If it did not, restarts the agent and fails.
     async fn verify_left_group(&self) -> anyhow::Result<()> {
-        let left = detect::read_file(&self.machine.resolve_path(&self.data_dir.join(LEFT_GROUP_MARKER)))?;
+        let left = detect::read_file(
+            &self
+                .machine
+                .resolve_path(&self.data_dir.join(LEFT_GROUP_MARKER)),
+        )?;
         if let (Some(left), Some(agent)) = (left, &self.agent)
             && left.content.trim_ascii() == agent.as_bytes()
         {
@@ -198,7 +219,9 @@ fn permanent_failure_hint(lines: &[String]) -> Option<&'static str> {
 }
 
 fn read_ready_file(path: &Path) -> anyhow::Result<Option<ServiceReadyFile>> {
-    let Some(file) = detect::read_file(path)? else { return Ok(None) };
+    let Some(file) = detect::read_file(path)? else {
+        return Ok(None);
+    };
     serde_json::from_slice(&file.content)
         .map(Some)
         .with_context(|| format!("failed to parse ready file `{}`", path.display()))

@@ -12,7 +12,11 @@ pub(super) fn describe_plan(plan: &InstallPlan) -> String {
     let mut text = String::new();
     for step in &plan.steps {
         let _ = writeln!(text, "# {}", describe_step(step));
-        if let InstallStep::Write { content: FileContent::Text(content), .. } = step {
+        if let InstallStep::Write {
+            content: FileContent::Text(content),
+            ..
+        } = step
+        {
             for line in redact_secrets(content) {
                 let _ = writeln!(text, "    {line}");
             }
@@ -28,17 +32,32 @@ pub(super) fn describe_plan(plan: &InstallPlan) -> String {
 pub(super) fn describe_step(step: &InstallStep) -> String {
     match step {
         InstallStep::CreateDir { path, mode, owner } => {
-            format!("create {} (mode {mode:04o}, {})", path.display(), describe_owner(*owner))
+            format!(
+                "create {} (mode {mode:04o}, {})",
+                path.display(),
+                describe_owner(*owner)
+            )
         }
-        InstallStep::Write { path, mode, owner, content } => {
+        InstallStep::Write {
+            path,
+            mode,
+            owner,
+            content,
+        } => {
             let what = match content {
                 FileContent::Text(_) => String::new(),
                 FileContent::Secret(_) => "contents redacted; ".to_owned(),
                 FileContent::Copy(from) => format!("copy of {}; ", from.display()),
             };
-            format!("write {} ({what}mode {mode:04o}, {})", path.display(), describe_owner(*owner))
+            format!(
+                "write {} ({what}mode {mode:04o}, {})",
+                path.display(),
+                describe_owner(*owner)
+            )
         }
-        InstallStep::Touch(path) => format!("create empty file {} as the service user", path.display()),
+        InstallStep::Touch(path) => {
+            format!("create empty file {} as the service user", path.display())
+        }
         InstallStep::BackUp { path, to } => format!("copy {} to {}", path.display(), to.display()),
         InstallStep::Remove(path) => format!("remove {}", path.display()),
         InstallStep::RemoveDirAll(path) => format!("remove {} and its contents", path.display()),
@@ -78,7 +97,9 @@ pub(super) fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn mentions_key(line: &str, key: &str) -> bool {
-    line.split(key).skip(1).any(|after| after.trim_start_matches(['"', '\'', ' ']).starts_with(':'))
+    line.split(key)
+        .skip(1)
+        .any(|after| after.trim_start_matches(['"', '\'', ' ']).starts_with(':'))
 }
 
 #[cfg(test)]
@@ -96,25 +117,46 @@ mod tests {
             "otlp: {endpoint: 'https://c', headers: [authorization=hush]}",
             "otlp:\n  headers:\n  - authorization=@/token\n  - x-key=hush\n  url: https://c",
         ] {
-            assert!(!redact_secrets(text).any(|line| line.contains("hush")), "{text}");
+            assert!(
+                !redact_secrets(text).any(|line| line.contains("hush")),
+                "{text}"
+            );
         }
-        let visible =
-            ["token: \"@/etc/warren/agent.token\"", "egress: {deny: [10.0.0.0/8]}", "name: proxy-1"];
-        assert_eq!(redact_secrets(&visible.join("\n")).collect::<Vec<_>>(), visible);
+        let visible = [
+            "token: \"@/etc/warren/agent.token\"",
+            "egress: {deny: [10.0.0.0/8]}",
+            "name: proxy-1",
+        ];
+        assert_eq!(
+            redact_secrets(&visible.join("\n")).collect::<Vec<_>>(),
+            visible
+        );
     }
 
     #[test]
     fn dry_run_output_redacts_secrets() {
         let text = "metrics: none\nproxy:\n  url: http://u:hush@p\n  no_proxy: [a]\ntoken: eyJhush\ngateways:\n- https://g\n";
         let visible = redact_secrets(text).collect::<Vec<_>>();
-        assert_eq!(visible, ["metrics: none", "(redacted)", "(redacted)", "gateways:", "- https://g"]);
+        assert_eq!(
+            visible,
+            [
+                "metrics: none",
+                "(redacted)",
+                "(redacted)",
+                "gateways:",
+                "- https://g"
+            ]
+        );
         let step = InstallStep::Write {
             path: "/etc/warren/agent.token".into(),
             mode: 0o600,
             owner: FileOwner::Service,
             content: FileContent::Secret("hush".into()),
         };
-        let plan = InstallPlan { steps: vec![step], changes: Vec::new() };
+        let plan = InstallPlan {
+            steps: vec![step],
+            changes: Vec::new(),
+        };
         assert_eq!(
             describe_plan(&plan),
             "# write /etc/warren/agent.token (contents redacted; mode 0600, owned by the service user)\n"

@@ -17,8 +17,8 @@ use super::{
     existing_agent::{AgentIdFile, backup_timestamp},
     host_ops::{FileOwner, Machine, ServiceIds},
     paths::{
-        BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, PACKAGED_SYSUSERS, PACKAGED_UNIT_DIRS,
-        UNIT_DIR,
+        BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, PACKAGED_SYSUSERS,
+        PACKAGED_UNIT_DIRS, UNIT_DIR,
     },
 };
 
@@ -81,10 +81,15 @@ impl HostState {
         let current_exe = std::env::current_exe().context("failed to locate the warren binary")?;
         let service_ids = machine.service_ids().await;
         let mut host = Self {
-            binary_is_current: files_are_equal(&current_exe, &machine.resolve_path(Path::new(BINARY_PATH)))?,
-            packaged: PACKAGED_UNIT_DIRS
-                .iter()
-                .any(|units| machine.resolve_path(&Path::new(units).join("warren-agent.service")).exists()),
+            binary_is_current: files_are_equal(
+                &current_exe,
+                &machine.resolve_path(Path::new(BINARY_PATH)),
+            )?,
+            packaged: PACKAGED_UNIT_DIRS.iter().any(|units| {
+                machine
+                    .resolve_path(&Path::new(units).join("warren-agent.service"))
+                    .exists()
+            }),
             current_exe,
             root_uid: machine.root_uid(),
             service_ids,
@@ -110,11 +115,20 @@ impl HostState {
             }
         }
         let drop_ins = paths.drop_in_file().parent().map(Path::to_owned);
-        let dirs = [Some(PathBuf::from(CONFIG_DIR)), drop_ins, Some(data_dir.to_owned())];
-        host.dirs.extend(dirs.into_iter().flatten().filter(|path| machine.resolve_path(path).is_dir()));
-        host.has_left = read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
-        if let Some(file) =
-            read_file(&machine.resolve_path(&data_dir.join("agent.json")))?.filter(|_| !host.has_left)
+        let dirs = [
+            Some(PathBuf::from(CONFIG_DIR)),
+            drop_ins,
+            Some(data_dir.to_owned()),
+        ];
+        host.dirs.extend(
+            dirs.into_iter()
+                .flatten()
+                .filter(|path| machine.resolve_path(path).is_dir()),
+        );
+        host.has_left =
+            read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
+        if let Some(file) = read_file(&machine.resolve_path(&data_dir.join("agent.json")))?
+            .filter(|_| !host.has_left)
         {
             host.enrolled = true;
             if let Ok(AgentIdFile { agent, group }) = serde_json::from_slice(&file.content) {
@@ -124,23 +138,37 @@ impl HostState {
         }
         if machine.has_systemd() {
             let unit = paths.unit();
-            host.enabled = machine.command_succeeds(&["systemctl", "is-enabled", "--quiet", &unit]).await;
+            host.enabled = machine
+                .command_succeeds(&["systemctl", "is-enabled", "--quiet", &unit])
+                .await;
             let state = machine.unit_state(&unit).await?;
             host.active = state.is_active();
             host.failed = state.is_failed();
-            let read_at_start = [paths.config(), paths.ca(), paths.unit_file(), paths.drop_in_file()];
+            let read_at_start = [
+                paths.config(),
+                paths.ca(),
+                paths.unit_file(),
+                paths.drop_in_file(),
+            ];
             let read_at_start = read_at_start.map(|path| machine.resolve_path(&path));
             host.needs_daemon_reload = state.needs_daemon_reload;
             host.stale = state.is_binary_replaced()
-                || changed_since_service_start(&read_at_start, &machine.resolve_path(&paths.runtime_dir()))
-                    .context("failed to check whether the configuration changed after the service started")?;
+                || changed_since_service_start(
+                    &read_at_start,
+                    &machine.resolve_path(&paths.runtime_dir()),
+                )
+                .context(
+                    "failed to check whether the configuration changed after the service started",
+                )?;
             host.ready = state.is_active() && machine.resolve_path(&paths.ready_file()).exists();
         }
         Ok(host)
     }
 
     pub(super) fn file_text(&self, path: &Path) -> Option<&str> {
-        self.files.get(path).and_then(|file| std::str::from_utf8(&file.content).ok())
+        self.files
+            .get(path)
+            .and_then(|file| std::str::from_utf8(&file.content).ok())
     }
 
     pub(super) fn has_owner(&self, owner: FileOwner, file: &ExistingFile) -> bool {
@@ -161,11 +189,14 @@ fn other_units_exist(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<
     let entries = match fs::read_dir(&dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(error).with_context(|| format!("failed to read `{}`", dir.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("failed to read `{}`", dir.display()));
+        }
     };
     let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let other =
-        |name: String| name.starts_with("warren-") && name.ends_with(".service") && name != paths.unit();
+    let other = |name: String| {
+        name.starts_with("warren-") && name.ends_with(".service") && name != paths.unit()
+    };
     Ok(names.any(other))
 }
 
@@ -177,19 +208,33 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     const MAX_FILE_BYTES: u64 = 1 << 20;
     let context = || format!("failed to read `{}`", path.display());
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
-    let file = match fs::OpenOptions::new().read(true).custom_flags(nonblocking).open(path) {
+    let file = match fs::OpenOptions::new()
+        .read(true)
+        .custom_flags(nonblocking)
+        .open(path)
+    {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(context),
     };
     let metadata = file.metadata().with_context(context)?;
     let mut content = Vec::new();
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content).with_context(context)?;
+    file.take(MAX_FILE_BYTES + 1)
+        .read_to_end(&mut content)
+        .with_context(context)?;
     if content.len() as u64 > MAX_FILE_BYTES {
-        anyhow::bail!("`{}` exceeds the size limit of {MAX_FILE_BYTES} bytes", path.display());
+        anyhow::bail!(
+            "`{}` exceeds the size limit of {MAX_FILE_BYTES} bytes",
+            path.display()
+        );
     }
     let mode = metadata.mode() & 0o7777;
-    Ok(Some(ExistingFile { content, mode, uid: metadata.uid(), gid: metadata.gid() }))
+    Ok(Some(ExistingFile {
+        content,
+        mode,
+        uid: metadata.uid(),
+        gid: metadata.gid(),
+    }))
 }
 
 /// Returns whether any of `files` is newer than `runtime_dir`, which systemd creates at each start.
@@ -199,7 +244,9 @@ fn changed_since_service_start(files: &[PathBuf], runtime_dir: &Path) -> io::Res
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     };
-    let Some(start) = changed(runtime_dir)? else { return Ok(false) };
+    let Some(start) = changed(runtime_dir)? else {
+        return Ok(false);
+    };
     let mut last: Option<SystemTime> = None;
     for path in files {
         last = last.max(changed(path)?);
@@ -244,23 +291,45 @@ mod tests {
         assert!(read_file(dir.path()).is_err());
         fs::write(path("small"), "text").unwrap();
         assert_eq!(read_file(&path("small")).unwrap().unwrap().content, b"text");
-        assert!(std::process::Command::new("mkfifo").arg(path("pipe")).status().unwrap().success());
-        assert_eq!(read_file(&path("pipe")).unwrap().unwrap().content, b"", "the FIFO has no writer");
+        assert!(
+            std::process::Command::new("mkfifo")
+                .arg(path("pipe"))
+                .status()
+                .unwrap()
+                .success()
+        );
+        assert_eq!(
+            read_file(&path("pipe")).unwrap().unwrap().content,
+            b"",
+            "the FIFO has no writer"
+        );
         std::os::unix::fs::symlink("/dev/zero", path("endless")).unwrap();
         assert!(read_file(&path("endless")).is_err());
-        fs::File::create(path("large")).unwrap().set_len(1 << 30).unwrap();
+        fs::File::create(path("large"))
+            .unwrap()
+            .set_len(1 << 30)
+            .unwrap();
         assert!(read_file(&path("large")).is_err());
     }
 
     #[test]
     fn config_modified_after_start_is_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let [settings, absent, run] = ["settings", "absent", "run"].map(|name| dir.path().join(name));
+        let [settings, absent, run] =
+            ["settings", "absent", "run"].map(|name| dir.path().join(name));
         fs::write(&settings, "").unwrap();
         let files = [settings.clone(), absent];
-        assert!(!changed_since_service_start(&files, &run).unwrap(), "nothing was started");
+        assert!(
+            !changed_since_service_start(&files, &run).unwrap(),
+            "nothing was started"
+        );
         fs::create_dir(&run).unwrap();
-        let at = |time: SystemTime| fs::File::options().append(true).open(&settings)?.set_modified(time);
+        let at = |time: SystemTime| {
+            fs::File::options()
+                .append(true)
+                .open(&settings)?
+                .set_modified(time)
+        };
         let started = fs::metadata(&run).unwrap().modified().unwrap();
         for (time, changed) in [
             (started - Duration::from_secs(1), false),

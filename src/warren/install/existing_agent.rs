@@ -19,11 +19,20 @@ const SECOND_AGENT_ADVICE: &str =
 
 /// Fails if `token` is for another group than `enrolled_in`. An enrolled agent ignores its token, so the other
 /// settings of the command would be applied to the wrong group's agent.
-pub(super) fn check_token_group(token: Option<&str>, enrolled_in: Option<GroupId>) -> Result<(), CliError> {
-    match (token.and_then(RegistrationToken::claimed_group), enrolled_in) {
+pub(super) fn check_token_group(
+    token: Option<&str>,
+    enrolled_in: Option<GroupId>,
+) -> Result<(), CliError> {
+    match (
+        token.and_then(RegistrationToken::claimed_group),
+        enrolled_in,
+    ) {
         (Some(wanted), Some(own)) if wanted != own => {
-            let replace =
-                if cfg!(windows) { "run `warren agent uninstall --purge` first" } else { "add --re-enroll" };
+            let replace = if cfg!(windows) {
+                "run `warren agent uninstall --purge` first"
+            } else {
+                "add --re-enroll"
+            };
             let message = format!(
                 "the installed agent belongs to group {own}, but the token is for group {wanted}; \
                  {SECOND_AGENT_ADVICE}; to replace the installed agent, {replace}"
@@ -36,7 +45,8 @@ pub(super) fn check_token_group(token: Option<&str>, enrolled_in: Option<GroupId
 
 /// Returns whether installing the site key `new` would replace another one.
 pub(super) fn replaces_site_key(new: Option<&str>, installed: Option<&[u8]>) -> bool {
-    new.zip(installed).is_some_and(|(new, installed)| new.as_bytes().trim_ascii() != installed.trim_ascii())
+    new.zip(installed)
+        .is_some_and(|(new, installed)| new.as_bytes().trim_ascii() != installed.trim_ascii())
 }
 
 /// The refusal to replace a site key without `--force`.
@@ -50,5 +60,7 @@ pub(super) fn site_key_conflict() -> CliError {
 
 /// Returns the current time in a form that can name a backup, such as `20300131T235959.123Z`.
 pub(super) fn backup_timestamp() -> String {
-    jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ").to_string()
+    jiff::Timestamp::now()
+        .strftime("%Y%m%dT%H%M%S%.3fZ")
+        .to_string()
 }

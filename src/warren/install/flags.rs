@@ -59,7 +59,12 @@ pub(crate) struct AgentInstallArgs {
     #[command(flatten)]
     pub(super) selector: ServiceSelector,
     /// Service manager to use for --dry-run output [default: systemd]; launchd services must be installed manually
-    #[arg(long = "service-manager", value_name = "MANAGER", value_enum, requires = "dry_run")]
+    #[arg(
+        long = "service-manager",
+        value_name = "MANAGER",
+        value_enum,
+        requires = "dry_run"
+    )]
     pub(super) manager: Option<ServiceManagerKind>,
 }
 

@@ -23,7 +23,8 @@ use super::{
     paths::InstallPaths,
     plan, print_changes, read_text,
     settings::{
-        self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header, parse_mapping,
+        self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header,
+        parse_mapping,
     },
     uninstall_plan::{UninstallOptions, plan_uninstall},
 };
@@ -115,7 +116,10 @@ struct GatewayInstallOutput<'a> {
     token: Option<&'a str>,
 }
 
-pub(crate) async fn run(command: GatewayServiceCommand, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: GatewayServiceCommand,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     match command {
         GatewayServiceCommand::Install(args) => install(*args, format).await,
         GatewayServiceCommand::Upgrade(args) => {
@@ -129,20 +133,39 @@ pub(crate) async fn run(command: GatewayServiceCommand, format: OutputFormat) ->
 async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let (machine, paths) = resolve_machine_and_paths(&args.mode)?;
     let existing = read_text(&machine, &paths.config())?;
-    let file = args.config.as_deref().map(settings::read_config).transpose()?;
-    let settings =
-        merge_settings(&paths, &gateway_overrides(&args.settings)?, file.as_ref(), existing.as_deref())?;
+    let file = args
+        .config
+        .as_deref()
+        .map(settings::read_config)
+        .transpose()?;
+    let settings = merge_settings(
+        &paths,
+        &gateway_overrides(&args.settings)?,
+        file.as_ref(),
+        existing.as_deref(),
+    )?;
     let data_dir = settings.data_dir.clone();
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
     let start = !args.no_start;
     let force = args.force;
-    let options = plan::InstallOptions { settings, token: None, start, force, re_enroll: false };
+    let options = plan::InstallOptions {
+        settings,
+        token: None,
+        start,
+        force,
+        re_enroll: false,
+    };
     let plan = plan::plan_install(&paths, &options, &host)?;
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let executor =
-        PlanExecutor { machine: &machine, paths: &paths, wait: args.wait, data_dir: &data_dir, agent: None };
+    let executor = PlanExecutor {
+        machine: &machine,
+        paths: &paths,
+        wait: args.wait,
+        data_dir: &data_dir,
+        agent: None,
+    };
     let ready = executor.apply(&plan).await?;
     print_install_result(&paths, &plan.changes, ready.as_ref(), format)
 }
@@ -166,13 +189,23 @@ fn print_install_result(
         ),
         _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
-    let view = GatewayInstallOutput { unit: &unit, changes, ready: ready.is_some(), url, ca, token };
+    let view = GatewayInstallOutput {
+        unit: &unit,
+        changes,
+        ready: ready.is_some(),
+        url,
+        ca,
+        token,
+    };
     format.show_result(&view, text)
 }
 
 async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let (machine, paths) = resolve_machine_and_paths(&args.mode)?;
-    let data_dir = settings::data_dir(&paths, &read_text(&machine, &paths.config())?.unwrap_or_default())?;
+    let data_dir = settings::data_dir(
+        &paths,
+        &read_text(&machine, &paths.config())?.unwrap_or_default(),
+    )?;
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
     let options = UninstallOptions {
         leave: false,
@@ -186,7 +219,15 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
     }
     let wait = Duration::ZERO;
     let data_dir = data_dir.as_path();
-    PlanExecutor { machine: &machine, paths: &paths, wait, data_dir, agent: None }.apply(&plan).await?;
+    PlanExecutor {
+        machine: &machine,
+        paths: &paths,
+        wait,
+        data_dir,
+        agent: None,
+    }
+    .apply(&plan)
+    .await?;
     for change in &plan.changes {
         print_stderr(format_args!("  changed: {change}"));
     }
@@ -199,7 +240,11 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
             paths.config().display()
         ),
     };
-    let view = GatewayInstallOutput { unit: &unit, changes: &plan.changes, ..Default::default() };
+    let view = GatewayInstallOutput {
+        unit: &unit,
+        changes: &plan.changes,
+        ..Default::default()
+    };
     format.show_result(&view, text)
 }
 
@@ -224,15 +269,19 @@ pub(super) fn merge_settings(
         (overrides.operator_key.is_some(), "--operator-key-file"),
     ];
     if let Some((_, flag)) = secret.into_iter().find(|(is_given, _)| *is_given) {
-        let message = format!("the service does not inherit secrets from your environment; use {flag} FILE");
+        let message =
+            format!("the service does not inherit secrets from your environment; use {flag} FILE");
         return Err(CliError::usage(message).into());
     }
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let mut flags = overrides.keys.clone();
     flags.add(json!({"otlp.headers": overrides.otlp_headers.flags}));
-    let mut incoming =
-        Value::from(file.map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default());
+    let mut incoming = Value::from(
+        file.map(|(name, text)| parse_mapping(name, text))
+            .transpose()?
+            .unwrap_or_default(),
+    );
     flags.apply_to(&mut incoming);
     make_paths_absolute(&mut incoming);
     let has_password =
@@ -244,18 +293,33 @@ pub(super) fn merge_settings(
     let merged = merge_sections(old.clone(), incoming);
     let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
         .context("failed to serialize the configuration")?;
-    let checked = GatewayConfig::parse("gateway configuration", &yaml, &GatewayOverrides::default())
-        .map_err(|error| {
-            let flag_paths: Vec<_> = flags.0.into_keys().collect();
-            settings::locate_errors(error, file, &origin, existing, &flag_paths)
-        })?;
-    let (changes, conflicts) = if old.is_empty() { Default::default() } else { diff_settings(&old, &merged) };
+    let checked =
+        GatewayConfig::parse("gateway configuration", &yaml, &GatewayOverrides::default())
+            .map_err(|error| {
+                let flag_paths: Vec<_> = flags.0.into_keys().collect();
+                settings::locate_errors(error, file, &origin, existing, &flag_paths)
+            })?;
+    let (changes, conflicts) = if old.is_empty() {
+        Default::default()
+    } else {
+        diff_settings(&old, &merged)
+    };
     let text = match existing {
         // Nothing changed, so keep the user's comments and formatting.
         Some(existing) if old == merged => existing.to_owned(),
-        _ => format!("{}{yaml}", file_header("gateway", super::paths::RELOAD_NOTE)),
+        _ => format!(
+            "{}{yaml}",
+            file_header("gateway", super::paths::RELOAD_NOTE)
+        ),
     };
-    Ok(MergedSettings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
+    Ok(MergedSettings {
+        text,
+        changes,
+        conflicts,
+        data_dir: checked.data_dir,
+        ca: None,
+        site_key: None,
+    })
 }
 
 /// Makes paths absolute, because the service has a different working directory.
@@ -287,7 +351,9 @@ fn make_paths_absolute(settings: &mut Value) {
 
 /// Adds the settings in `incoming`. A section that both have is merged key by key.
 fn merge_sections(mut settings: Map<String, Value>, incoming: Value) -> Map<String, Value> {
-    let Value::Object(incoming) = incoming else { return settings };
+    let Value::Object(incoming) = incoming else {
+        return settings;
+    };
     for (key, value) in incoming {
         match (settings.entry(key).or_insert(Value::Null), value) {
             (Value::Object(section), Value::Object(new)) => section.extend(new),
@@ -333,11 +399,14 @@ mod tests {
 
     #[test]
     fn relative_paths_are_made_absolute() {
-        let flags =
-            GatewayOverrides::default().with(json!({"store": "sqlite:own.db", "operator_key_file": "key"}));
+        let flags = GatewayOverrides::default()
+            .with(json!({"store": "sqlite:own.db", "operator_key_file": "key"}));
         let text = merged_settings(flags, None).text;
         let cwd = std::env::current_dir().unwrap();
-        for part in [format!("sqlite:{}/own.db", cwd.display()), format!("{}/key", cwd.display())] {
+        for part in [
+            format!("sqlite:{}/own.db", cwd.display()),
+            format!("{}/key", cwd.display()),
+        ] {
             assert!(text.contains(&part), "{part} in {text}");
         }
     }
@@ -345,22 +414,41 @@ mod tests {
     #[test]
     fn errors_name_the_file_and_line_or_the_flag() {
         let flags = GatewayOverrides::default().with(json!({"listen": "x"}));
-        let file = ("new.yaml".to_owned(), "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned());
-        let error = merge_settings(&InstallPaths::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n"))
-            .unwrap_err();
-        for part in ["new.yaml, line 2: drain:", "gateway.yaml, line 3: metricz:", "variable: listen:"] {
+        let file = (
+            "new.yaml".to_owned(),
+            "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned(),
+        );
+        let error = merge_settings(
+            &InstallPaths::gateway(),
+            &flags,
+            Some(&file),
+            Some("\n\nmetricz: x\n"),
+        )
+        .unwrap_err();
+        for part in [
+            "new.yaml, line 2: drain:",
+            "gateway.yaml, line 3: metricz:",
+            "variable: listen:",
+        ] {
             assert!(error.to_string().contains(part), "{error}");
         }
     }
 
     #[test]
     fn inline_secrets_are_rejected() {
-        let flags = GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
+        let flags = GatewayOverrides {
+            store_password: Some("hush".into()),
+            ..GatewayOverrides::default()
+        };
         let with_url = GatewayOverrides::default().with(json!({"store": "postgres://w:hush@db/w"}));
         for flags in [flags, with_url] {
-            let message =
-                merge_settings(&InstallPaths::gateway(), &flags, None, None).unwrap_err().to_string();
-            assert!(message.contains("--store-password-file") && !message.contains("hush"), "{message}");
+            let message = merge_settings(&InstallPaths::gateway(), &flags, None, None)
+                .unwrap_err()
+                .to_string();
+            assert!(
+                message.contains("--store-password-file") && !message.contains("hush"),
+                "{message}"
+            );
         }
     }
 }

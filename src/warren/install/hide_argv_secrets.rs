@@ -13,8 +13,11 @@ use std::{
 use anyhow::Context;
 
 /// Each flag that may hold a secret, with its equivalent environment variable.
-const AGENT_SECRET_FLAGS: [(&str, &str); 3] =
-    [("--token", "REGISTRATION_JWT"), ("--proxy", "WARREN_PROXY"), ("--site-key", "WARREN_SITE_KEY")];
+const AGENT_SECRET_FLAGS: [(&str, &str); 3] = [
+    ("--token", "REGISTRATION_JWT"),
+    ("--proxy", "WARREN_PROXY"),
+    ("--site-key", "WARREN_SITE_KEY"),
+];
 const CONNECT_SECRET_FLAGS: [(&str, &str); 1] = [("--token", "WARREN_TOKEN")];
 
 /// Re-executes the process with any secrets moved from its command line to its environment. Returns `Ok` if
@@ -40,9 +43,15 @@ fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str,
     let mut secrets = Vec::new();
     let mut rest = arguments.iter();
     // `connect` reads its token from a different variable, and its --proxy is only a listen address.
-    let is_connect =
-        arguments.iter().take_while(|argument| *argument != "agent").any(|argument| argument == "connect");
-    let secret_flags = if is_connect { &CONNECT_SECRET_FLAGS[..] } else { &AGENT_SECRET_FLAGS[..] };
+    let is_connect = arguments
+        .iter()
+        .take_while(|argument| *argument != "agent")
+        .any(|argument| argument == "connect");
+    let secret_flags = if is_connect {
+        &CONNECT_SECRET_FLAGS[..]
+    } else {
+        &AGENT_SECRET_FLAGS[..]
+    };
     while let Some(argument) = rest.next() {
         if is_connect && argument == "--exec" {
             visible.extend([argument].into_iter().chain(rest).cloned());
@@ -56,8 +65,9 @@ fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str,
                 _ => None,
             }
         };
-        let secret =
-            secret_flags.iter().find_map(|(name, variable)| Some((*name, *variable, flag(name, argument)?)));
+        let secret = secret_flags
+            .iter()
+            .find_map(|(name, variable)| Some((*name, *variable, flag(name, argument)?)));
         match secret {
             Some((name, variable, value)) if !names_a_file(name, value.as_bytes()) => {
                 if argument == name {
@@ -83,8 +93,13 @@ mod tests {
     use super::*;
 
     fn extract_from(line: &str) -> (String, Vec<(&'static str, OsString)>) {
-        let (visible, secrets) = extract_secrets(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
-        let visible = visible.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" ");
+        let (visible, secrets) =
+            extract_secrets(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        let visible = visible
+            .iter()
+            .map(|word| word.to_str().unwrap())
+            .collect::<Vec<_>>()
+            .join(" ");
         (visible, secrets)
     }
 
@@ -93,14 +108,20 @@ mod tests {
         let (visible, secrets) = extract_from("agent install --site-key wsk_a --force");
         assert_eq!(visible, "agent install --force");
         assert_eq!(secrets, [("WARREN_SITE_KEY", "wsk_a".into())]);
-        assert_eq!(extract_from("agent --site-key site.key").0, "agent --site-key site.key");
+        assert_eq!(
+            extract_from("agent --site-key site.key").0,
+            "agent --site-key site.key"
+        );
     }
 
     #[test]
     fn connect_token_is_hidden_but_exec_args_are_untouched() {
         let (visible, secrets) =
             extract_from("connect --token wrn_a --proxy 127.0.0.1:1 s/db --exec curl --token b");
-        assert_eq!(visible, "connect --proxy 127.0.0.1:1 s/db --exec curl --token b");
+        assert_eq!(
+            visible,
+            "connect --proxy 127.0.0.1:1 s/db --exec curl --token b"
+        );
         assert_eq!(secrets, [("WARREN_TOKEN", "wrn_a".into())]);
     }
 
@@ -109,7 +130,13 @@ mod tests {
         let (visible, secrets) =
             extract_from("agent install --token eyJ --name a --proxy=http://u:p@h:1 --force");
         assert_eq!(visible, "agent install --name a --force");
-        assert_eq!(secrets, [("REGISTRATION_JWT", "eyJ".into()), ("WARREN_PROXY", "http://u:p@h:1".into())]);
+        assert_eq!(
+            secrets,
+            [
+                ("REGISTRATION_JWT", "eyJ".into()),
+                ("WARREN_PROXY", "http://u:p@h:1".into())
+            ]
+        );
         for line in [
             "agent install --token @site.jwt",
             "agent install --token=@site.jwt --name a",

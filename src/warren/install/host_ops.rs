@@ -91,8 +91,13 @@ pub(super) struct UnitState {
 
 impl UnitState {
     fn parse(text: &str) -> Self {
-        let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-        let pid = value("MainPID").and_then(|pid| pid.parse().ok()).filter(|pid| *pid != 0);
+        let value = |key: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+        };
+        let pid = value("MainPID")
+            .and_then(|pid| pid.parse().ok())
+            .filter(|pid| *pid != 0);
         Self {
             active_state: value("ActiveState").unwrap_or_default().to_owned(),
             exit_status: value("ExecMainStatus").and_then(|status| status.parse().ok()),
@@ -111,7 +116,9 @@ impl UnitState {
 
     /// Returns whether the running process's binary has been deleted or replaced.
     pub(super) fn is_binary_replaced(&self) -> bool {
-        let program = self.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+        let program = self
+            .pid
+            .and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
         program.is_some_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
     }
 }
@@ -119,7 +126,10 @@ impl UnitState {
 impl Machine {
     /// Creates a handle to the host. `root` defaults to `/`, and `user` is the name of the service user.
     pub(super) fn new(root: Option<PathBuf>, user: String) -> Self {
-        Self { root: root.unwrap_or_else(|| PathBuf::from("/")), user }
+        Self {
+            root: root.unwrap_or_else(|| PathBuf::from("/")),
+            user,
+        }
     }
 
     fn uses_real_root_dir(&self) -> bool {
@@ -135,7 +145,11 @@ impl Machine {
     /// Returns the UID to treat as root: 0, or the current user's UID if a test has replaced the root
     /// directory.
     pub(super) fn root_uid(&self) -> u32 {
-        if self.uses_real_root_dir() { 0 } else { rustix::process::geteuid().as_raw() }
+        if self.uses_real_root_dir() {
+            0
+        } else {
+            rustix::process::geteuid().as_raw()
+        }
     }
 
     /// Returns whether the UID is in the range for login accounts (see login.defs). Always `false` if a test
@@ -152,7 +166,8 @@ impl Machine {
     /// Fails unless the process runs as root and systemd is running.
     pub(super) fn check_prerequisites(&self) -> Result<(), CliError> {
         if rustix::process::geteuid().as_raw() != self.root_uid() {
-            let message = "this command must be run as root; use sudo, or preview the changes with --dry-run";
+            let message =
+                "this command must be run as root; use sudo, or preview the changes with --dry-run";
             return Err(CliError::new(Exit::Refused, message));
         }
         if !self.has_systemd() {
@@ -166,21 +181,31 @@ impl Machine {
     /// Returns the service user's IDs, or `None` if the user does not exist.
     pub(super) async fn service_ids(&self) -> Option<ServiceIds> {
         let query_id = async |flag: &'static str| {
-            let result =
-                self.output(&["id", flag, &self.user]).await.ok().filter(|result| result.status.success())?;
+            let result = self
+                .output(&["id", flag, &self.user])
+                .await
+                .ok()
+                .filter(|result| result.status.success())?;
             String::from_utf8_lossy(&result.stdout).trim().parse().ok()
         };
-        Some(ServiceIds { uid: query_id("-u").await?, gid: query_id("-g").await? })
+        Some(ServiceIds {
+            uid: query_id("-u").await?,
+            gid: query_id("-g").await?,
+        })
     }
 
     pub(super) async fn unit_state(&self, unit: &str) -> anyhow::Result<UnitState> {
         let properties = "--property=ActiveState,ExecMainStatus,MainPID,NeedDaemonReload";
-        let result = self.output(&["systemctl", "show", properties, unit]).await?;
+        let result = self
+            .output(&["systemctl", "show", properties, unit])
+            .await?;
         Ok(UnitState::parse(&String::from_utf8_lossy(&result.stdout)))
     }
 
     pub(super) async fn command_succeeds(&self, argv: &[&str]) -> bool {
-        self.output(argv).await.is_ok_and(|result| result.status.success())
+        self.output(argv)
+            .await
+            .is_ok_and(|result| result.status.success())
     }
 
     /// Returns the unit's most recent log lines, or none if there is no journal.
@@ -190,17 +215,40 @@ impl Machine {
 
     /// Like [`Self::journal_tail`], but only since the unit's last start.
     pub(super) async fn journal_since_start(&self, unit: &str) -> Vec<String> {
-        let show_command = ["systemctl", "show", "--value", "--property=InvocationID", unit];
-        let start = self.output(&show_command).await.map(|result| result.stdout).unwrap_or_default();
-        let start = format!("_SYSTEMD_INVOCATION_ID={}", String::from_utf8_lossy(&start).trim());
+        let show_command = [
+            "systemctl",
+            "show",
+            "--value",
+            "--property=InvocationID",
+            unit,
+        ];
+        let start = self
+            .output(&show_command)
+            .await
+            .map(|result| result.stdout)
+            .unwrap_or_default();
+        let start = format!(
+            "_SYSTEMD_INVOCATION_ID={}",
+            String::from_utf8_lossy(&start).trim()
+        );
         self.read_journal(&[&start]).await
     }
 
     async fn read_journal(&self, filter: &[&str]) -> Vec<String> {
-        let options: &[&str] = &["--lines", LOG_LINES, "--no-pager", "--output", "cat", "--quiet"];
+        let options: &[&str] = &[
+            "--lines",
+            LOG_LINES,
+            "--no-pager",
+            "--output",
+            "cat",
+            "--quiet",
+        ];
         let result = output(Command::new("journalctl").args(filter).args(options)).await;
         let stdout = result.map(|result| result.stdout).unwrap_or_default();
-        String::from_utf8_lossy(&stdout).lines().map(str::to_owned).collect()
+        String::from_utf8_lossy(&stdout)
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Runs a command and fails unless it exits successfully.
@@ -215,7 +263,11 @@ impl Machine {
     pub(super) async fn touch_as_service_user(&self, path: &Path) -> anyhow::Result<()> {
         let ids = self.require_service_ids().await?;
         let mut command = Command::new("touch");
-        command.arg("--").arg(self.resolve_path(path)).uid(ids.uid).gid(ids.gid);
+        command
+            .arg("--")
+            .arg(self.resolve_path(path))
+            .uid(ids.uid)
+            .gid(ids.gid);
         ensure_success(output(&mut command).await?)
     }
 
@@ -224,11 +276,19 @@ impl Machine {
         output(Command::new(program).args(args)).await
     }
 
-    pub(super) async fn create_dir(&self, path: &Path, mode: u32, owner: FileOwner) -> anyhow::Result<()> {
+    pub(super) async fn create_dir(
+        &self,
+        path: &Path,
+        mode: u32,
+        owner: FileOwner,
+    ) -> anyhow::Result<()> {
         let resolved = self.resolve_path(path);
         fs::create_dir_all(&resolved)?;
         let no_follow = (OFlags::NOFOLLOW | OFlags::DIRECTORY).bits().cast_signed();
-        let dir = fs::OpenOptions::new().read(true).custom_flags(no_follow).open(&resolved)?;
+        let dir = fs::OpenOptions::new()
+            .read(true)
+            .custom_flags(no_follow)
+            .open(&resolved)?;
         self.set_owner_and_mode(&dir, mode, owner).await
     }
 
@@ -241,10 +301,14 @@ impl Machine {
         content: &FileContent,
     ) -> anyhow::Result<()> {
         let resolved = self.resolve_path(path);
-        let dir = resolved.parent().context("the path has no parent directory")?;
+        let dir = resolved
+            .parent()
+            .context("the path has no parent directory")?;
         fs::create_dir_all(dir)?;
         // The temporary file has mode 0600.
-        let mut temp_file = tempfile::Builder::new().prefix(".warren-").tempfile_in(dir)?;
+        let mut temp_file = tempfile::Builder::new()
+            .prefix(".warren-")
+            .tempfile_in(dir)?;
         match content {
             FileContent::Text(text) | FileContent::Secret(text) => {
                 io::Write::write_all(&mut temp_file, text.as_bytes())?
@@ -253,7 +317,8 @@ impl Machine {
                 io::copy(&mut fs::File::open(from)?, &mut temp_file)?;
             }
         }
-        self.set_owner_and_mode(temp_file.as_file(), mode, owner).await?;
+        self.set_owner_and_mode(temp_file.as_file(), mode, owner)
+            .await?;
         temp_file.as_file().sync_all()?;
         temp_file.persist(&resolved)?;
         Ok(())
@@ -265,7 +330,13 @@ impl Machine {
         self.create_dir(dir, 0o700, FileOwner::Root).await?;
         let dir = self.resolve_path(dir);
         ensure_success(
-            output(Command::new("cp").args(["-a", "--"]).arg(self.resolve_path(path)).arg(&dir)).await?,
+            output(
+                Command::new("cp")
+                    .args(["-a", "--"])
+                    .arg(self.resolve_path(path))
+                    .arg(&dir),
+            )
+            .await?,
         )?;
         ensure_success(output(Command::new("sync").arg("-f").arg(&dir)).await?)
     }
@@ -280,10 +351,17 @@ impl Machine {
     }
 
     /// Sets a file's owner and mode. It takes an open file, because another process could replace a path.
-    async fn set_owner_and_mode(&self, file: &fs::File, mode: u32, owner: FileOwner) -> anyhow::Result<()> {
+    async fn set_owner_and_mode(
+        &self,
+        file: &fs::File,
+        mode: u32,
+        owner: FileOwner,
+    ) -> anyhow::Result<()> {
         let (uid, gid) = match owner {
             FileOwner::Root => (self.root_uid(), None),
-            FileOwner::RootForService => (self.root_uid(), Some(self.require_service_ids().await?.gid)),
+            FileOwner::RootForService => {
+                (self.root_uid(), Some(self.require_service_ids().await?.gid))
+            }
             FileOwner::Service => {
                 let ids = self.require_service_ids().await?;
                 (ids.uid, Some(ids.gid))
@@ -295,7 +373,9 @@ impl Machine {
     }
 
     async fn require_service_ids(&self) -> anyhow::Result<ServiceIds> {
-        self.service_ids().await.with_context(|| format!("user {} does not exist", self.user))
+        self.service_ids()
+            .await
+            .with_context(|| format!("user {} does not exist", self.user))
     }
 }
 
@@ -315,7 +395,11 @@ fn ensure_success(result: Output) -> anyhow::Result<()> {
         return Ok(());
     }
     let text = String::from_utf8_lossy(&result.stderr);
-    Err(anyhow::anyhow!("command failed ({}): {}", result.status, text.trim()))
+    Err(anyhow::anyhow!(
+        "command failed ({}): {}",
+        result.status,
+        text.trim()
+    ))
 }
 
 fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
@@ -331,8 +415,9 @@ mod tests {
 
     #[test]
     fn unit_state_is_parsed() {
-        let state =
-            UnitState::parse("ExecMainStatus=3\nMainPID=0\nActiveState=failed\nNeedDaemonReload=no\n");
+        let state = UnitState::parse(
+            "ExecMainStatus=3\nMainPID=0\nActiveState=failed\nNeedDaemonReload=no\n",
+        );
         assert_eq!(
             state,
             UnitState {
@@ -352,9 +437,23 @@ mod tests {
         let machine = Machine::new(Some(root.path().to_owned()), "warren".to_owned());
         fs::create_dir(root.path().join("another")).unwrap();
         std::os::unix::fs::symlink("another", root.path().join("link")).unwrap();
-        assert!(machine.create_dir(Path::new("/link"), 0o777, FileOwner::Root).await.is_err());
-        machine.create_dir(Path::new("/real"), 0o711, FileOwner::Root).await.unwrap();
-        let mode = |name: &str| fs::metadata(root.path().join(name)).unwrap().permissions().mode() & 0o777;
+        assert!(
+            machine
+                .create_dir(Path::new("/link"), 0o777, FileOwner::Root)
+                .await
+                .is_err()
+        );
+        machine
+            .create_dir(Path::new("/real"), 0o711, FileOwner::Root)
+            .await
+            .unwrap();
+        let mode = |name: &str| {
+            fs::metadata(root.path().join(name))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777
+        };
         assert_ne!(mode("another"), 0o777);
         assert_eq!(mode("real"), 0o711);
     }
@@ -363,9 +462,13 @@ mod tests {
     fn paths_are_resolved_under_root() {
         let at = |root: Option<&str>| Machine::new(root.map(PathBuf::from), "warren".to_owned());
         let machine = at(Some("/tmp/x"));
-        assert_eq!(machine.resolve_path(Path::new("/etc/warren")), Path::new("/tmp/x/etc/warren"));
+        assert_eq!(
+            machine.resolve_path(Path::new("/etc/warren")),
+            Path::new("/tmp/x/etc/warren")
+        );
         assert_eq!(at(None).resolve_path(Path::new("/etc")), Path::new("/etc"));
-        let is_login = [0, 999, 1_000].map(|uid| at(None).is_login_account(ServiceIds { uid, gid: 1 }));
+        let is_login =
+            [0, 999, 1_000].map(|uid| at(None).is_login_account(ServiceIds { uid, gid: 1 }));
         assert_eq!(is_login, [false, false, true]);
     }
 }

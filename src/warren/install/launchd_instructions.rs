@@ -18,7 +18,11 @@ pub(super) fn instructions(paths: &InstallPaths, settings: &str) -> String {
     let data = data.display();
     let user = service_user(paths);
     // macOS reserves UIDs 200 to 400 for role accounts.
-    let uid = if paths.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
+    let uid = if paths.instance.is_none() {
+        "350"
+    } else {
+        "<unused UID from 200 to 400>"
+    };
     let mut text = format!(
         "# Manual installation steps for macOS. Warren is not tested on macOS.\n\
          # run sysadminctl -addUser {user} -UID {uid} -roleAccount\n\
@@ -39,7 +43,10 @@ pub(super) fn instructions(paths: &InstallPaths, settings: &str) -> String {
 }
 
 fn job_label(paths: &InstallPaths) -> String {
-    paths.unit().trim_end_matches(".service").replacen('-', ".", 1)
+    paths
+        .unit()
+        .trim_end_matches(".service")
+        .replacen('-', ".", 1)
 }
 
 /// Returns the name of the service user. Each instance has its own, as on Linux.
@@ -79,8 +86,10 @@ fn plist(paths: &InstallPaths) -> String {
                 .to_owned(),
         ),
     ];
-    let body: String =
-        keys.iter().map(|(key, value)| format!("    <key>{key}</key>\n    {value}\n")).collect();
+    let body: String = keys
+        .iter()
+        .map(|(key, value)| format!("    <key>{key}</key>\n    {value}\n"))
+        .collect();
     format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
          <!DOCTYPE plist PUBLIC \"-//Apple//DTD PLIST 1.0//EN\" \"http://www.apple.com/DTDs/PropertyList-1.0.dtd\">\n\
@@ -89,7 +98,9 @@ fn plist(paths: &InstallPaths) -> String {
 }
 
 fn escape_xml(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -100,11 +111,18 @@ mod tests {
     fn instructions_omit_secrets() {
         let paths = InstallPaths::agent(Some("acme".parse().unwrap()));
         let instructions = instructions(&paths, "gateways: [https://g]\nproxy: http://u:hush@p\n");
-        assert!(instructions.contains("https://g") && !instructions.contains("hush"), "{instructions}");
-        assert!(instructions.contains("<string>/etc/warren/agent-acme.yaml</string>"), "{instructions}");
         assert!(
-            instructions
-                .contains("launchctl bootstrap system /Library/LaunchDaemons/warren.agent-acme.plist"),
+            instructions.contains("https://g") && !instructions.contains("hush"),
+            "{instructions}"
+        );
+        assert!(
+            instructions.contains("<string>/etc/warren/agent-acme.yaml</string>"),
+            "{instructions}"
+        );
+        assert!(
+            instructions.contains(
+                "launchctl bootstrap system /Library/LaunchDaemons/warren.agent-acme.plist"
+            ),
             "{instructions}"
         );
     }

@@ -36,11 +36,17 @@ pub(super) struct InstallPaths {
 
 impl InstallPaths {
     pub(super) const fn agent(instance: Option<Name>) -> Self {
-        Self { instance, is_gateway: false }
+        Self {
+            instance,
+            is_gateway: false,
+        }
     }
 
     pub(super) const fn gateway() -> Self {
-        Self { instance: None, is_gateway: true }
+        Self {
+            instance: None,
+            is_gateway: true,
+        }
     }
 
     /// Returns `agent`, `agent-NAME` or `gateway`.
@@ -48,7 +54,9 @@ impl InstallPaths {
         if self.is_gateway {
             return "gateway".to_owned();
         }
-        self.instance.as_ref().map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
+        self.instance
+            .as_ref()
+            .map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
     }
 
     pub(super) fn unit(&self) -> String {
@@ -61,7 +69,9 @@ impl InstallPaths {
 
     /// Returns the path of the drop-in that grants access to a custom data directory.
     pub(super) fn drop_in_file(&self) -> PathBuf {
-        Path::new(UNIT_DIR).join(format!("{}.d", self.unit())).join("data-dir.conf")
+        Path::new(UNIT_DIR)
+            .join(format!("{}.d", self.unit()))
+            .join("data-dir.conf")
     }
 
     pub(super) fn config(&self) -> PathBuf {
@@ -92,12 +102,20 @@ impl InstallPaths {
     /// Returns the name of the service user. Each instance has its own, so that a compromised instance cannot
     /// read the keys of another customer's instance.
     pub(super) fn user(&self) -> String {
-        self.instance.as_ref().map_or(DEFAULT_USER.to_owned(), |name| format!("{DEFAULT_USER}-{name}"))
+        self.instance
+            .as_ref()
+            .map_or(DEFAULT_USER.to_owned(), |name| {
+                format!("{DEFAULT_USER}-{name}")
+            })
     }
 
     /// Returns the path of the file that declares the service user to systemd-sysusers.
     pub(super) fn sysusers_file(&self) -> PathBuf {
-        let name = if self.instance.is_some() { format!("warren-{}", self.label()) } else { self.user() };
+        let name = if self.instance.is_some() {
+            format!("warren-{}", self.label())
+        } else {
+            self.user()
+        };
         Path::new(SYSUSERS_DIR).join(format!("{name}.conf"))
     }
 

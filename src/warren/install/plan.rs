@@ -6,7 +6,9 @@ use super::{
     detect::{ExistingFile, HostState},
     existing_agent::{check_token_group, replaces_site_key, site_key_conflict},
     host_ops::{FileContent, FileOwner},
-    paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS, STATE_DIR},
+    paths::{
+        BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS, STATE_DIR,
+    },
     settings::MergedSettings,
     systemd_unit,
 };
@@ -54,8 +56,15 @@ pub(super) struct InstallPlan {
 impl InstallPlan {
     /// Adds a step that saves a copy of `path`, which a later step replaces or deletes.
     pub(super) fn back_up(&mut self, path: &Path, host: &HostState) {
-        self.steps.push(InstallStep::BackUp { path: path.to_owned(), to: host.backup_dir.clone() });
-        self.changes.push(format!("backed up {} to {}", path.display(), host.backup_dir.display()));
+        self.steps.push(InstallStep::BackUp {
+            path: path.to_owned(),
+            to: host.backup_dir.clone(),
+        });
+        self.changes.push(format!(
+            "backed up {} to {}",
+            path.display(),
+            host.backup_dir.display()
+        ));
     }
 }
 
@@ -91,8 +100,14 @@ pub(super) fn plan_install(
     if needs_copy && !host.binary_is_current {
         let content = FileContent::Copy(host.current_exe.clone());
         let path = program.clone();
-        plan.steps.push(InstallStep::Write { path, mode: 0o755, owner: FileOwner::Root, content });
-        plan.changes.push(format!("installed binary {}", program.display()));
+        plan.steps.push(InstallStep::Write {
+            path,
+            mode: 0o755,
+            owner: FileOwner::Root,
+            content,
+        });
+        plan.changes
+            .push(format!("installed binary {}", program.display()));
     }
     let before_units = plan.steps.len();
     plan_units(paths, options, host, &program, &mut plan);
@@ -113,12 +128,18 @@ pub(super) fn plan_install(
     if let Some(token) = token {
         let path = paths.token();
         let content = FileContent::Secret(format!("{token}\n"));
-        plan.steps.push(InstallStep::Write { path, mode: 0o600, owner: FileOwner::Service, content });
+        plan.steps.push(InstallStep::Write {
+            path,
+            mode: 0o600,
+            owner: FileOwner::Service,
+            content,
+        });
     }
     if options.start {
         if needs_restart || token.is_some() || !host.active || host.stale {
             // A hot restart keeps the unit's settings and the data directory.
-            let is_hot = host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
+            let is_hot =
+                host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
             let (command, action) = match (is_hot, host.active) {
                 (true, _) => ("reload", "reloaded"),
                 (false, true) => ("restart", "restarted"),
@@ -170,7 +191,10 @@ fn check_preconditions(
     host: &HostState,
 ) -> Result<(), CliError> {
     let data_dir = &options.settings.data_dir;
-    if ["/home", "/root", "/run/user", "/tmp", "/var/tmp"].iter().any(|hidden| data_dir.starts_with(hidden)) {
+    if ["/home", "/root", "/run/user", "/tmp", "/var/tmp"]
+        .iter()
+        .any(|hidden| data_dir.starts_with(hidden))
+    {
         let message = format!(
             "the service cannot access `{}`; choose a --data-dir that is not in a home directory or a temporary directory",
             data_dir.display()
@@ -189,7 +213,9 @@ fn check_preconditions(
         return Err(CliError::usage(message));
     }
     if options.re_enroll && options.token.is_none() {
-        return Err(CliError::usage("--re-enroll requires a registration token; pass --token @FILE"));
+        return Err(CliError::usage(
+            "--re-enroll requires a registration token; pass --token @FILE",
+        ));
     }
     if !paths.is_gateway
         && !host.enrolled
@@ -211,7 +237,10 @@ fn check_preconditions(
         return Err(site_key_conflict());
     }
     let refused = |message: String| {
-        Err(CliError::new(Exit::Refused, format!("{message}; use --force to install anyway")))
+        Err(CliError::new(
+            Exit::Refused,
+            format!("{message}; use --force to install anyway"),
+        ))
     };
     if host.is_login_account {
         return refused(format!(
@@ -224,38 +253,68 @@ fn check_preconditions(
             "Warren is already installed from a package; upgrade the package and run {PACKAGED_BINARY_PATH} instead"
         ));
     }
-    let foreign_unit = host.file_text(&paths.unit_file()).filter(|text| !systemd_unit::is_generated(text));
+    let foreign_unit = host
+        .file_text(&paths.unit_file())
+        .filter(|text| !systemd_unit::is_generated(text));
     if foreign_unit.is_some() && !uses_packaged_unit(paths, host) {
-        return refused(format!("`{}` exists and was not created by Warren", paths.unit_file().display()));
+        return refused(format!(
+            "`{}` exists and was not created by Warren",
+            paths.unit_file().display()
+        ));
     }
     let mut changes = options.settings.conflicts.clone();
-    let ca = options.settings.ca.as_ref().zip(host.files.get(&paths.ca()));
+    let ca = options
+        .settings
+        .ca
+        .as_ref()
+        .zip(host.files.get(&paths.ca()));
     if ca.is_some_and(|(new_ca, existing)| *new_ca != existing.content) {
-        changes.push(format!("{}: different CA certificate", paths.ca().display()));
+        changes.push(format!(
+            "{}: different CA certificate",
+            paths.ca().display()
+        ));
     }
     match changes.as_slice() {
         [] => Ok(()),
         changes => {
-            let what = if paths.is_gateway { "a gateway" } else { "an agent" };
-            refused(format!("{what} is already installed with different settings ({})", changes.join("; ")))
+            let what = if paths.is_gateway {
+                "a gateway"
+            } else {
+                "an agent"
+            };
+            refused(format!(
+                "{what} is already installed with different settings ({})",
+                changes.join("; ")
+            ))
         }
     }
 }
 
 fn has_other_site_key(paths: &InstallPaths, options: &InstallOptions, host: &HostState) -> bool {
-    let installed = host.files.get(&paths.site_key()).map(|file| file.content.as_slice());
-    replaces_site_key(options.settings.site_key.as_deref().map(String::as_str), installed)
+    let installed = host
+        .files
+        .get(&paths.site_key())
+        .map(|file| file.content.as_slice());
+    replaces_site_key(
+        options.settings.site_key.as_deref().map(String::as_str),
+        installed,
+    )
 }
 
 /// Returns whether the settings have a token other than the installer's temporary token file.
 fn has_user_configured_token(paths: &InstallPaths, settings: &str) -> bool {
     let own = paths.token().display().to_string();
-    settings.lines().any(|line| line.starts_with("token:") && !line.contains(&own))
+    settings
+        .lines()
+        .any(|line| line.starts_with("token:") && !line.contains(&own))
 }
 
 /// Returns the path of the binary that the service runs, and whether it must be copied there.
 fn service_binary(host: &HostState) -> (PathBuf, bool) {
-    if [PACKAGED_BINARY_PATH, BINARY_PATH].iter().any(|path| host.current_exe == Path::new(path)) {
+    if [PACKAGED_BINARY_PATH, BINARY_PATH]
+        .iter()
+        .any(|path| host.current_exe == Path::new(path))
+    {
         (host.current_exe.clone(), false)
     } else {
         (PathBuf::from(BINARY_PATH), true)
@@ -265,11 +324,25 @@ fn service_binary(host: &HostState) -> (PathBuf, bool) {
 fn plan_user(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
     let packaged = Path::new(PACKAGED_SYSUSERS);
     let is_packaged = paths.instance.is_none() && host.files.contains_key(packaged);
-    let file = if is_packaged { packaged.to_owned() } else { paths.sysusers_file() };
+    let file = if is_packaged {
+        packaged.to_owned()
+    } else {
+        paths.sysusers_file()
+    };
     let wrote = !is_packaged
-        && plan_write(host, plan, &file, 0o644, FileOwner::Root, systemd_unit::render_sysusers(paths));
+        && plan_write(
+            host,
+            plan,
+            &file,
+            0o644,
+            FileOwner::Root,
+            systemd_unit::render_sysusers(paths),
+        );
     if wrote || host.service_ids.is_none() {
-        plan.steps.push(command_step(&["systemd-sysusers", &file.display().to_string()]));
+        plan.steps.push(command_step(&[
+            "systemd-sysusers",
+            &file.display().to_string(),
+        ]));
         plan.changes.push(format!("created user {}", paths.user()));
     }
 }
@@ -282,13 +355,18 @@ fn plan_config_files(
 ) {
     if !host.dirs.contains(Path::new(CONFIG_DIR)) {
         let path = CONFIG_DIR.into();
-        plan.steps.push(InstallStep::CreateDir { path, mode: 0o755, owner: FileOwner::Root });
+        plan.steps.push(InstallStep::CreateDir {
+            path,
+            mode: 0o755,
+            owner: FileOwner::Root,
+        });
     }
     if let Some(ca) = &options.settings.ca {
         // The certificate was validated as PEM, so it is text.
         let text = String::from_utf8_lossy(ca).into_owned();
         if plan_write(host, plan, &paths.ca(), 0o644, FileOwner::Root, text) {
-            plan.changes.push(format!("wrote CA certificate {}", paths.ca().display()));
+            plan.changes
+                .push(format!("wrote CA certificate {}", paths.ca().display()));
         }
     }
     if has_other_site_key(paths, options, host) {
@@ -296,33 +374,65 @@ fn plan_config_files(
     }
     if let Some(key) = &options.settings.site_key {
         let key = FileContent::Secret(key.to_string());
-        if plan_write(host, plan, &paths.site_key(), 0o600, FileOwner::Service, key) {
-            plan.changes.push(format!("wrote site key {}", paths.site_key().display()));
+        if plan_write(
+            host,
+            plan,
+            &paths.site_key(),
+            0o600,
+            FileOwner::Service,
+            key,
+        ) {
+            plan.changes
+                .push(format!("wrote site key {}", paths.site_key().display()));
         }
     }
     let text = options.settings.text.clone();
-    let previous =
-        host.file_text(&paths.config()).filter(|previous| *previous != text && has_settings(previous));
+    let previous = host
+        .file_text(&paths.config())
+        .filter(|previous| *previous != text && has_settings(previous));
     if let Some(previous) = previous {
-        plan_write(host, plan, &paths.config_backup(), 0o640, FileOwner::RootForService, previous.to_owned());
+        plan_write(
+            host,
+            plan,
+            &paths.config_backup(),
+            0o640,
+            FileOwner::RootForService,
+            previous.to_owned(),
+        );
     }
-    if plan_write(host, plan, &paths.config(), 0o640, FileOwner::RootForService, text) {
+    if plan_write(
+        host,
+        plan,
+        &paths.config(),
+        0o640,
+        FileOwner::RootForService,
+        text,
+    ) {
         let message = match options.settings.changes.as_slice() {
             [] => String::new(),
             changes => format!(" ({})", changes.join("; ")),
         };
-        plan.changes.push(format!("wrote config file {}{message}", paths.config().display()));
+        plan.changes.push(format!(
+            "wrote config file {}{message}",
+            paths.config().display()
+        ));
     }
     let data_dir = &options.settings.data_dir;
     if !data_dir.starts_with(paths.state_dir()) && !host.dirs.contains(data_dir) {
         let path = data_dir.clone();
-        plan.steps.push(InstallStep::CreateDir { path, mode: 0o700, owner: FileOwner::Service });
-        plan.changes.push(format!("created directory {}", data_dir.display()));
+        plan.steps.push(InstallStep::CreateDir {
+            path,
+            mode: 0o700,
+            owner: FileOwner::Service,
+        });
+        plan.changes
+            .push(format!("created directory {}", data_dir.display()));
     }
 }
 
 fn has_settings(text: &str) -> bool {
-    text.lines().any(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'))
+    text.lines()
+        .any(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'))
 }
 
 /// Returns whether the service uses a package's unit, which the installer must not write.
@@ -334,7 +444,9 @@ fn uses_packaged_unit(paths: &InstallPaths, host: &HostState) -> bool {
 /// binary.
 fn shadows_packaged_unit(paths: &InstallPaths, host: &HostState) -> bool {
     uses_packaged_unit(paths, host)
-        && host.file_text(&paths.unit_file()).is_some_and(systemd_unit::is_generated)
+        && host
+            .file_text(&paths.unit_file())
+            .is_some_and(systemd_unit::is_generated)
 }
 
 fn plan_units(
@@ -346,7 +458,10 @@ fn plan_units(
 ) {
     let unit = paths.unit_file();
     if shadows_packaged_unit(paths, host) {
-        plan.changes.push(format!("removed unit {} in favor of the packaged unit", unit.display()));
+        plan.changes.push(format!(
+            "removed unit {} in favor of the packaged unit",
+            unit.display()
+        ));
         plan.steps.push(InstallStep::Remove(unit));
     } else if !uses_packaged_unit(paths, host) {
         let text = systemd_unit::render_unit(paths, program);
@@ -364,10 +479,24 @@ fn plan_units(
     }
     let dir = drop_in.parent().unwrap_or(&drop_in);
     if !host.dirs.contains(dir) {
-        plan.steps.push(InstallStep::CreateDir { path: dir.to_owned(), mode: 0o755, owner: FileOwner::Root });
+        plan.steps.push(InstallStep::CreateDir {
+            path: dir.to_owned(),
+            mode: 0o755,
+            owner: FileOwner::Root,
+        });
     }
-    if plan_write(host, plan, &drop_in, 0o644, FileOwner::Root, systemd_unit::render_drop_in(data_dir)) {
-        plan.changes.push(format!("granted the service write access to {}", data_dir.display()));
+    if plan_write(
+        host,
+        plan,
+        &drop_in,
+        0o644,
+        FileOwner::Root,
+        systemd_unit::render_drop_in(data_dir),
+    ) {
+        plan.changes.push(format!(
+            "granted the service write access to {}",
+            data_dir.display()
+        ));
     }
 }
 
@@ -382,17 +511,29 @@ fn plan_write(
 ) -> bool {
     let content = content.into();
     let is_up_to_date = |file: &ExistingFile| {
-        content.text() == Some(file.content.as_slice()) && file.mode == mode && host.has_owner(owner, file)
+        content.text() == Some(file.content.as_slice())
+            && file.mode == mode
+            && host.has_owner(owner, file)
     };
     if host.files.get(path).is_some_and(is_up_to_date) {
         return false;
     }
-    plan.steps.push(InstallStep::Write { path: path.to_owned(), mode, owner, content });
+    plan.steps.push(InstallStep::Write {
+        path: path.to_owned(),
+        mode,
+        owner,
+        content,
+    });
     true
 }
 
 pub(super) fn systemctl(args: &[&str]) -> InstallStep {
-    InstallStep::Run(std::iter::once("systemctl").chain(args.iter().copied()).map(str::to_owned).collect())
+    InstallStep::Run(
+        std::iter::once("systemctl")
+            .chain(args.iter().copied())
+            .map(str::to_owned)
+            .collect(),
+    )
 }
 
 pub(super) fn command_step(argv: &[&str]) -> InstallStep {

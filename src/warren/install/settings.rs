@@ -26,7 +26,10 @@ use crate::exit::CliError;
 pub(super) struct MergedSettings {
     pub(super) text: String,
     /// A description of each changed key, with its old and new value. Empty on a first installation.
-    #[cfg_attr(all(windows, not(test)), expect(dead_code, reason = "only the plan for systemd shows them"))]
+    #[cfg_attr(
+        all(windows, not(test)),
+        expect(dead_code, reason = "only the plan for systemd shows them")
+    )]
     pub(super) changes: Vec<String>,
     /// The changes that overwrite an existing value, and therefore require `--force`.
     pub(super) conflicts: Vec<String>,
@@ -46,8 +49,11 @@ pub(super) fn merge_settings(
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let file = args.config.as_deref().map(read_config).transpose()?;
-    let mut incoming =
-        file.as_ref().map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default();
+    let mut incoming = file
+        .as_ref()
+        .map(|(name, text)| parse_mapping(name, text))
+        .transpose()?
+        .unwrap_or_default();
     make_paths_absolute(&mut incoming);
     let flags = installed_flags(args);
     let mut incoming = apply_flags(incoming, &flags, &old);
@@ -56,22 +62,38 @@ pub(super) fn merge_settings(
     let mut merged = old.clone();
     merged.extend(incoming);
     if paths.instance.is_some() {
-        merged.entry("data_dir").or_insert_with(|| paths.data_dir().display().to_string().into());
+        merged
+            .entry("data_dir")
+            .or_insert_with(|| paths.data_dir().display().to_string().into());
         if !merged.contains_key("peer_listen") {
-            let message =
-                "--instance requires --peer-listen, because each agent on a machine needs its own peer port";
+            let message = "--instance requires --peer-listen, because each agent on a machine needs its own peer port";
             return Err(CliError::usage(message).into());
         }
     }
-    let originals = ConfigOverrides { site_key: args.site.site_key.clone(), ..ConfigOverrides::default() }
-        .with(json!({"ca": args.site.ca.as_ref().filter(|_| ca.is_some())}));
+    let originals = ConfigOverrides {
+        site_key: args.site.site_key.clone(),
+        ..ConfigOverrides::default()
+    }
+    .with(json!({"ca": args.site.ca.as_ref().filter(|_| ca.is_some())}));
     let flag_paths: Vec<_> = flags.0.into_keys().collect();
     let checked = validate(&merged, originals)?
         .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, &flag_paths))?;
-    if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
-        merged.insert("token".to_owned(), format!("@{}", paths.token().display()).into());
+    if args
+        .site
+        .token
+        .as_ref()
+        .is_some_and(|token| !token.is_empty())
+    {
+        merged.insert(
+            "token".to_owned(),
+            format!("@{}", paths.token().display()).into(),
+        );
     }
-    let (changes, conflicts) = if old.is_empty() { Default::default() } else { diff_settings(&old, &merged) };
+    let (changes, conflicts) = if old.is_empty() {
+        Default::default()
+    } else {
+        diff_settings(&old, &merged)
+    };
     let text = match existing {
         // Nothing changed, so keep the user's comments and formatting.
         Some(existing) if old == merged => existing.to_owned(),
@@ -81,13 +103,21 @@ pub(super) fn merge_settings(
             format!("{}{yaml}", file_header("agent", RELOAD_NOTE))
         }
     };
-    Ok(MergedSettings { text, changes, conflicts, data_dir: checked.data_dir, ca, site_key })
+    Ok(MergedSettings {
+        text,
+        changes,
+        conflicts,
+        data_dir: checked.data_dir,
+        ca,
+        site_key,
+    })
 }
 
 /// Returns the name and the text of the `--config` file.
 pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
     let name = path.display().to_string();
-    let text = text_file::read(path).with_context(|| format!("failed to read config file `{name}`"))?;
+    let text =
+        text_file::read(path).with_context(|| format!("failed to read config file `{name}`"))?;
     Ok((name, text))
 }
 
@@ -100,8 +130,10 @@ pub(super) fn locate_errors(
     flag_paths: &[String],
 ) -> ConfigError {
     let incoming = incoming.map(|(name, text)| (name.as_str(), text.as_str()));
-    let files: Vec<_> =
-        incoming.into_iter().chain(installed_text.map(|text| (installed_name, text))).collect();
+    let files: Vec<_> = incoming
+        .into_iter()
+        .chain(installed_text.map(|text| (installed_name, text)))
+        .collect();
     error.with_line_numbers_in(&files, flag_paths)
 }
 
@@ -119,7 +151,10 @@ pub(super) fn file_header(role: &str, reload_note: &str) -> String {
 /// Returns the data directory configured in `text`, or the default.
 pub(super) fn data_dir(paths: &InstallPaths, text: &str) -> anyhow::Result<PathBuf> {
     let settings = parse_mapping(&paths.config().display().to_string(), text)?;
-    let configured = settings.get("data_dir").and_then(Value::as_str).map(PathBuf::from);
+    let configured = settings
+        .get("data_dir")
+        .and_then(Value::as_str)
+        .map(PathBuf::from);
     Ok(configured.unwrap_or_else(|| paths.data_dir()))
 }
 
@@ -142,7 +177,9 @@ fn apply_flags(
 ) -> Map<String, Value> {
     // A flag changes one key of a section, and keeps the others.
     for (section, _) in flags.0.keys().filter_map(|key| key.split_once('.')) {
-        incoming.entry(section).or_insert_with(|| json!(old.get(section)));
+        incoming
+            .entry(section)
+            .or_insert_with(|| json!(old.get(section)));
     }
     let mut incoming = Value::from(incoming);
     flags.apply_to(&mut incoming);
@@ -151,7 +188,9 @@ fn apply_flags(
 
 /// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.
 pub(super) fn absolute_header_path(text: &str) -> String {
-    let file = text.split_once('=').and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
+    let file = text
+        .split_once('=')
+        .and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
     let rewrite = |(name, path)| format!("{name}=@{}", absolute(Path::new(path)).display());
     file.map_or_else(|| text.to_owned(), rewrite)
 }
@@ -161,7 +200,11 @@ fn make_paths_absolute(incoming: &mut Map<String, Value>) {
     let resolve = |path: &str| absolute(Path::new(path)).display().to_string();
     let change = |value: &mut Value, is_header: bool| {
         if let Value::String(text) = value {
-            *text = if is_header { absolute_header_path(text) } else { resolve(text) };
+            *text = if is_header {
+                absolute_header_path(text)
+            } else {
+                resolve(text)
+            };
         }
     };
     let path_keys = [
@@ -172,7 +215,10 @@ fn make_paths_absolute(incoming: &mut Map<String, Value>) {
         ("otlp", "/headers", true),
     ];
     for (key, inner, is_header) in path_keys {
-        match incoming.get_mut(key).and_then(|value| value.pointer_mut(inner)) {
+        match incoming
+            .get_mut(key)
+            .and_then(|value| value.pointer_mut(inner))
+        {
             Some(Value::Array(items)) => items.iter_mut().for_each(|item| change(item, is_header)),
             Some(single) => change(single, is_header),
             None => {}
@@ -188,12 +234,15 @@ fn load_ca(
     old: &Map<String, Value>,
     incoming: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Vec<u8>>> {
-    let Some(path) = args.site.ca.as_deref() else { return Ok(None) };
+    let Some(path) = args.site.ca.as_deref() else {
+        return Ok(None);
+    };
     let configured = old.get("ca").and_then(Value::as_str).map(Path::new);
     if configured == Some(&absolute(path)) {
         return Ok(None);
     }
-    let text = text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
+    let text =
+        text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
     incoming.insert("ca".to_owned(), paths.ca().display().to_string().into());
     Ok(Some(text.into_bytes()))
 }
@@ -204,14 +253,19 @@ fn load_site_key(
     args: &AgentInstallArgs,
     incoming: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
-    let Some(key) = &args.site.site_key else { return Ok(None) };
+    let Some(key) = &args.site.site_key else {
+        return Ok(None);
+    };
     let text = match key.file() {
         Some(path) => {
             text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?
         }
         None => format!("{}\n", key.inline().unwrap_or_default()),
     };
-    incoming.insert("site_key".to_owned(), paths.site_key().display().to_string().into());
+    incoming.insert(
+        "site_key".to_owned(),
+        paths.site_key().display().to_string().into(),
+    );
     Ok(Some(Zeroizing::new(text)))
 }
 
@@ -221,12 +275,16 @@ fn validate(
     settings: &Map<String, Value>,
     originals: ConfigOverrides,
 ) -> anyhow::Result<Result<AgentConfig, ConfigError>> {
-    let yaml = serde_saphyr::to_string(settings).context("failed to serialize the configuration")?;
+    let yaml =
+        serde_saphyr::to_string(settings).context("failed to serialize the configuration")?;
     let temp_file = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
     fs::write(temp_file.path(), yaml).context("failed to write a temporary file")?;
     let read = AgentConfig::load(Some(temp_file.path()), originals);
     // Do not show the temporary file's name in errors.
-    Ok(read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }))
+    Ok(read.map_err(|error| ConfigError {
+        origin: "agent configuration".to_owned(),
+        ..error
+    }))
 }
 
 /// Returns descriptions of all changed keys, and of the subset that overwrites an existing value.
@@ -239,14 +297,21 @@ pub(super) fn diff_settings(
         // The value may contain a password.
         Some(_) if matches!(key, "proxy" | "token" | "store") => "(redacted)".to_owned(),
         Some(value) if value.get("headers").is_some() => "(redacted)".to_owned(),
-        Some(value) => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+        Some(value) => value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned),
     };
-    let differing = new.iter().filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
+    let differing = new
+        .iter()
+        .filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
     let mut changes = Vec::new();
     let mut conflicts = Vec::new();
     for (key, value) in differing {
-        let change =
-            format!("{key}: {} -> {}", display_value(key, old.get(key)), display_value(key, Some(value)));
+        let change = format!(
+            "{key}: {} -> {}",
+            display_value(key, old.get(key)),
+            display_value(key, Some(value))
+        );
         // Setting `data_dir` always conflicts, because the default directory may hold the agent's identity.
         if old.contains_key(key) || key == "data_dir" {
             conflicts.push(change.clone());
@@ -259,7 +324,10 @@ pub(super) fn diff_settings(
 pub(super) fn parse_mapping(origin: &str, text: &str) -> anyhow::Result<Map<String, Value>> {
     match parse_yaml(origin, text)? {
         Value::Object(map) => Ok(map),
-        _ => Err(CliError::usage(format!("{origin}: invalid config file; expected a YAML mapping")).into()),
+        _ => Err(CliError::usage(format!(
+            "{origin}: invalid config file; expected a YAML mapping"
+        ))
+        .into()),
     }
 }
 

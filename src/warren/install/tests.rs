@@ -31,9 +31,15 @@ fn paths() -> InstallPaths {
 }
 
 fn args(line: &str) -> AgentInstallArgs {
-    let words = ["warren", "agent", "install"].into_iter().chain(line.split_whitespace());
-    let CliCommand::Agent(agent) = Cli::try_parse_from(words).unwrap().command else { panic!("an agent") };
-    let Some(crate::cli::AgentSubcommand::Service(AgentServiceCommand::Install(args))) = agent.command else {
+    let words = ["warren", "agent", "install"]
+        .into_iter()
+        .chain(line.split_whitespace());
+    let CliCommand::Agent(agent) = Cli::try_parse_from(words).unwrap().command else {
+        panic!("an agent")
+    };
+    let Some(crate::cli::AgentSubcommand::Service(AgentServiceCommand::Install(args))) =
+        agent.command
+    else {
         panic!("an installation")
     };
     *args
@@ -51,8 +57,8 @@ fn plan(line: &str, host: &HostState) -> Result<InstallPlan, (Exit, String)> {
     let args = args(line);
     let paths = InstallPaths::agent(args.selector.instance.clone());
     let message = |error: anyhow::Error| (exit_code_of(&error), format!("{error:#}"));
-    let settings =
-        settings::merge_settings(&paths, &args, host.file_text(&paths.config())).map_err(message)?;
+    let settings = settings::merge_settings(&paths, &args, host.file_text(&paths.config()))
+        .map_err(message)?;
     let token = args.site.token.clone();
     let options = plan::InstallOptions {
         settings,
@@ -69,20 +75,35 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
     host.service_ids = Some(SERVICE);
     for step in &plan.steps {
         match step {
-            InstallStep::Write { path, mode, owner, content } => {
+            InstallStep::Write {
+                path,
+                mode,
+                owner,
+                content,
+            } => {
                 let (uid, gid) = match owner {
                     FileOwner::Root => (0, 0),
                     FileOwner::RootForService => (0, SERVICE.gid),
                     FileOwner::Service => (SERVICE.uid, SERVICE.gid),
                 };
                 let content = match content {
-                    FileContent::Text(text) | FileContent::Secret(text) => text.clone().into_bytes(),
+                    FileContent::Text(text) | FileContent::Secret(text) => {
+                        text.clone().into_bytes()
+                    }
                     FileContent::Copy(_) => {
                         host.binary_is_current = true;
                         Vec::new()
                     }
                 };
-                host.files.insert(path.clone(), ExistingFile { content, mode: *mode, uid, gid });
+                host.files.insert(
+                    path.clone(),
+                    ExistingFile {
+                        content,
+                        mode: *mode,
+                        uid,
+                        gid,
+                    },
+                );
             }
             InstallStep::CreateDir { path, .. } => {
                 host.dirs.insert(path.clone());
@@ -96,7 +117,9 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
             | InstallStep::RemoveIfEmpty(_)
             | InstallStep::Run(_)
             | InstallStep::VerifyLeftGroup => {}
-            InstallStep::AwaitReady => (host.active, host.ready, host.enrolled) = (true, true, true),
+            InstallStep::AwaitReady => {
+                (host.active, host.ready, host.enrolled) = (true, true, true)
+            }
         }
     }
     host.enabled = true;
@@ -112,7 +135,10 @@ fn lines(plan: &InstallPlan) -> Vec<String> {
 }
 
 fn installed() -> HostState {
-    simulate(&plan(&format!("{FLAGS} --token eyJ"), &fresh_host()).unwrap(), fresh_host())
+    simulate(
+        &plan(&format!("{FLAGS} --token eyJ"), &fresh_host()).unwrap(),
+        fresh_host(),
+    )
 }
 
 #[test]
@@ -136,12 +162,20 @@ fn fresh_install_plans_all_steps_in_order() {
         ]
     );
     let output = describe::describe_plan(&plan);
-    assert!(output.contains("    token: \"@/etc/warren/agent.token\"\n"), "{output}");
     assert!(
-        output.contains("    ExecStart=/usr/local/bin/warren agent --config /etc/warren/agent.yaml\n"),
+        output.contains("    token: \"@/etc/warren/agent.token\"\n"),
         "{output}"
     );
-    assert!(!output.contains("hush") && !format!("{plan:?}").contains("hush"), "{output}");
+    assert!(
+        output.contains(
+            "    ExecStart=/usr/local/bin/warren agent --config /etc/warren/agent.yaml\n"
+        ),
+        "{output}"
+    );
+    assert!(
+        !output.contains("hush") && !format!("{plan:?}").contains("hush"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -163,7 +197,12 @@ fn site_key_is_written_once_and_redacted() {
         !describe::describe_plan(&first).contains(secret.trim())
             && !format!("{first:?}").contains(secret.trim())
     );
-    assert_eq!(plan(&line, &simulate(&first, fresh_host())).unwrap().changes, Vec::<String>::new());
+    assert_eq!(
+        plan(&line, &simulate(&first, fresh_host()))
+            .unwrap()
+            .changes,
+        Vec::<String>::new()
+    );
 }
 
 /// Like [`installed`], with the data directory that the agent has created.
@@ -178,22 +217,42 @@ fn reinstall_is_idempotent() {
     let host = installed();
     for line in ["", FLAGS, &format!("{FLAGS} --token eyJother")] {
         let again = plan(line, &host).unwrap();
-        assert_eq!(lines(&again), ["wait for the service to become ready"], "{line}");
+        assert_eq!(
+            lines(&again),
+            ["wait for the service to become ready"],
+            "{line}"
+        );
         assert!(again.changes.is_empty(), "{again:?}");
     }
-    let stopped = HostState { active: false, ready: false, ..installed() };
+    let stopped = HostState {
+        active: false,
+        ready: false,
+        ..installed()
+    };
     assert_eq!(
         lines(&plan("", &stopped).unwrap()),
-        ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
+        [
+            "run systemctl restart warren-agent.service",
+            "wait for the service to become ready"
+        ]
     );
     let mut world_readable = installed();
-    world_readable.files.get_mut(&paths().config()).unwrap().mode = 0o644;
-    assert!(lines(&plan("", &world_readable).unwrap())[0].starts_with("write /etc/warren/agent.yaml"));
+    world_readable
+        .files
+        .get_mut(&paths().config())
+        .unwrap()
+        .mode = 0o644;
+    assert!(
+        lines(&plan("", &world_readable).unwrap())[0].starts_with("write /etc/warren/agent.yaml")
+    );
 }
 
 #[test]
 fn interrupted_install_is_resumed() {
-    let not_reloaded = HostState { needs_daemon_reload: true, ..installed_with_data() };
+    let not_reloaded = HostState {
+        needs_daemon_reload: true,
+        ..installed_with_data()
+    };
     assert_eq!(
         lines(&plan("", &not_reloaded).unwrap()),
         [
@@ -202,24 +261,47 @@ fn interrupted_install_is_resumed() {
             "wait for the service to become ready"
         ]
     );
-    let stale = HostState { stale: true, ..installed_with_data() };
+    let stale = HostState {
+        stale: true,
+        ..installed_with_data()
+    };
     let again = plan("", &stale).unwrap();
     assert_eq!(
         lines(&again),
-        ["run systemctl reload warren-agent.service", "wait for the service to become ready"]
+        [
+            "run systemctl reload warren-agent.service",
+            "wait for the service to become ready"
+        ]
     );
-    assert_eq!(lines(&plan("", &simulate(&again, stale)).unwrap()), ["wait for the service to become ready"]);
+    assert_eq!(
+        lines(&plan("", &simulate(&again, stale)).unwrap()),
+        ["wait for the service to become ready"]
+    );
 }
 
 #[test]
 fn unenrolled_agent_requires_token() {
     for host in [
         // The config file still names the token file, which was deleted after enrollment.
-        HostState { enrolled: false, ready: false, active: false, ..installed() },
-        HostState { has_left: true, enrolled: false, ready: false, active: false, ..installed() },
+        HostState {
+            enrolled: false,
+            ready: false,
+            active: false,
+            ..installed()
+        },
+        HostState {
+            has_left: true,
+            enrolled: false,
+            ready: false,
+            active: false,
+            ..installed()
+        },
     ] {
         let (exit, message) = plan("", &host).unwrap_err();
-        assert!(exit == Exit::Usage && message.contains("not enrolled yet"), "{message}");
+        assert!(
+            exit == Exit::Usage && message.contains("not enrolled yet"),
+            "{message}"
+        );
         assert!(plan("--token eyJ", &host).is_ok());
     }
     let file = ExistingFile {
@@ -243,7 +325,10 @@ fn empty_token_is_ignored() {
 
 #[test]
 fn different_binary_is_installed_with_a_hot_restart() {
-    let host = HostState { binary_is_current: false, ..installed_with_data() };
+    let host = HostState {
+        binary_is_current: false,
+        ..installed_with_data()
+    };
     let upgrade = plan("", &host).unwrap();
     assert_eq!(
         lines(&upgrade),
@@ -253,33 +338,50 @@ fn different_binary_is_installed_with_a_hot_restart() {
             "wait for the service to become ready",
         ]
     );
-    assert_eq!(upgrade.changes, ["installed binary /usr/local/bin/warren", "reloaded warren-agent.service"]);
+    assert_eq!(
+        upgrade.changes,
+        [
+            "installed binary /usr/local/bin/warren",
+            "reloaded warren-agent.service"
+        ]
+    );
 }
 
 #[test]
 fn changed_setting_requires_force_and_keeps_others() {
     let mut host = installed();
     let file = host.files.get_mut(&paths().config()).unwrap();
-    file.content = b"# ours\ngateways: [https://gateway]\nname: a\negress: {deny: [10.0.0.0/8]}\n".to_vec();
+    file.content =
+        b"# ours\ngateways: [https://gateway]\nname: a\negress: {deny: [10.0.0.0/8]}\n".to_vec();
     let before = file.content.clone();
-    assert!(plan("--name a", &host).unwrap().changes.is_empty(), "the user's file is unchanged");
+    assert!(
+        plan("--name a", &host).unwrap().changes.is_empty(),
+        "the user's file is unchanged"
+    );
 
     let (exit, message) = plan("--name b --proxy http://u:hush@p:1", &host).unwrap_err();
     assert_eq!(exit, Exit::Refused);
     assert!(
-        message.contains("(name: a -> b)") && message.contains("--force") && !message.contains("hush"),
+        message.contains("(name: a -> b)")
+            && message.contains("--force")
+            && !message.contains("hush"),
         "{message}"
     );
 
     // Adding a setting is not a conflict.
     let added = plan("--proxy http://u:hush@p:1 --metrics 127.0.0.1:9101", &host).unwrap();
-    assert!(added.changes[0].contains("proxy: (unset) -> (redacted)"), "{added:?}");
+    assert!(
+        added.changes[0].contains("proxy: (unset) -> (redacted)"),
+        "{added:?}"
+    );
 
     let forced = plan("--name b --force", &host).unwrap();
     let updated = simulate(&forced, host);
     let text = updated.file_text(&paths().config()).unwrap();
     assert!(
-        text.contains("name: b\n") && text.contains("10.0.0.0/8") && text.contains("https://gateway"),
+        text.contains("name: b\n")
+            && text.contains("10.0.0.0/8")
+            && text.contains("https://gateway"),
         "{text}"
     );
     assert_eq!(updated.files[&paths().config_backup()].content, before);
@@ -302,8 +404,12 @@ fn packaged_files_are_not_overwritten() {
         gid: 0,
     };
     host.files.insert(PACKAGED_SYSUSERS.into(), file);
-    let comments =
-        ExistingFile { content: b"# nothing yet\n".to_vec(), mode: 0o640, uid: 0, gid: SERVICE.gid };
+    let comments = ExistingFile {
+        content: b"# nothing yet\n".to_vec(),
+        mode: 0o640,
+        uid: 0,
+        gid: SERVICE.gid,
+    };
     host.files.insert(paths().config(), comments);
     host.dirs.insert("/etc/warren".into());
     let plan = plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
@@ -315,13 +421,20 @@ fn packaged_files_are_not_overwritten() {
         ]
     );
     assert!(
-        !lines(&plan).iter().any(|line| line.contains("/etc/systemd") || line.contains(BINARY_PATH)),
+        !lines(&plan)
+            .iter()
+            .any(|line| line.contains("/etc/systemd") || line.contains(BINARY_PATH)),
         "{plan:?}"
     );
 
     // This unit predates the package. If it stayed, it would keep running the old binary.
     let old_unit = systemd_unit::render_unit(&paths(), Path::new(BINARY_PATH));
-    let file = ExistingFile { content: old_unit.into_bytes(), mode: 0o644, uid: 0, gid: 0 };
+    let file = ExistingFile {
+        content: old_unit.into_bytes(),
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+    };
     host.files.insert(paths().unit_file(), file);
     host.enabled = true;
     let plan = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
@@ -330,14 +443,21 @@ fn packaged_files_are_not_overwritten() {
         "run systemctl daemon-reload",
         "run systemctl reenable warren-agent.service",
     ];
-    assert!(lines(&plan).windows(3).any(|lines| lines == steps), "{plan:?}");
-    host.files.get_mut(&paths().unit_file()).unwrap().content = b"[Service]\n# people's own\n".to_vec();
+    assert!(
+        lines(&plan).windows(3).any(|lines| lines == steps),
+        "{plan:?}"
+    );
+    host.files.get_mut(&paths().unit_file()).unwrap().content =
+        b"[Service]\n# people's own\n".to_vec();
     let plan = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
     assert!(!lines(&plan).contains(&steps[0].to_owned()), "{plan:?}");
 
     host.current_exe = "/media/usb/warren".into();
     let (exit, message) = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap_err();
-    assert!(exit == Exit::Refused && message.contains("/usr/bin/warren"), "{message}");
+    assert!(
+        exit == Exit::Refused && message.contains("/usr/bin/warren"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -352,12 +472,19 @@ fn foreign_unit_requires_force() {
         "{message}"
     );
     let forced = plan("--force", &host).unwrap();
-    assert!(lines(&forced).contains(&"run systemctl daemon-reload".to_owned()), "{forced:?}");
+    assert!(
+        lines(&forced).contains(&"run systemctl daemon-reload".to_owned()),
+        "{forced:?}"
+    );
 }
 
 #[test]
 fn custom_data_dir_gets_drop_in() {
-    let plan = plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &fresh_host()).unwrap();
+    let plan = plan(
+        &format!("{FLAGS} --token eyJ --data-dir /data/warren"),
+        &fresh_host(),
+    )
+    .unwrap();
     let lines = lines(&plan);
     for line in [
         "create /data/warren (mode 0700, owned by the service user)",
@@ -365,9 +492,15 @@ fn custom_data_dir_gets_drop_in() {
     ] {
         assert!(lines.iter().any(|host| host == line), "{line} in {lines:?}");
     }
-    let (exit, message) =
-        self::plan(&format!("{FLAGS} --token eyJ --data-dir /home/ann/warren"), &fresh_host()).unwrap_err();
-    assert!(exit == Exit::Usage && message.contains("cannot access `/home/ann/warren`"), "{message}");
+    let (exit, message) = self::plan(
+        &format!("{FLAGS} --token eyJ --data-dir /home/ann/warren"),
+        &fresh_host(),
+    )
+    .unwrap_err();
+    assert!(
+        exit == Exit::Usage && message.contains("cannot access `/home/ann/warren`"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -375,11 +508,20 @@ fn invalid_flags_fail_during_planning() {
     for (line, word) in [
         (FLAGS, "not enrolled yet"),
         ("--token eyJ", "gateways: required"),
-        ("--gateway http://plain --token eyJ --metrics nowhere", "metrics"),
-        ("--gateway https://g --token eyJ --instance acme", "--peer-listen"),
+        (
+            "--gateway http://plain --token eyJ --metrics nowhere",
+            "metrics",
+        ),
+        (
+            "--gateway https://g --token eyJ --instance acme",
+            "--peer-listen",
+        ),
     ] {
         let (exit, message) = plan(line, &fresh_host()).unwrap_err();
-        assert!(exit == Exit::Usage && message.contains(word), "{line}: {message}");
+        assert!(
+            exit == Exit::Usage && message.contains(word),
+            "{line}: {message}"
+        );
     }
 }
 
@@ -400,35 +542,67 @@ fn instance_has_separate_files_and_user() {
     ] {
         assert!(output.contains(text), "{text} in {output}");
     }
-    assert!(lines(&plan).iter().all(|line| !line.contains("restart") && !line.contains("wait")), "{output}");
+    assert!(
+        lines(&plan)
+            .iter()
+            .all(|line| !line.contains("restart") && !line.contains("wait")),
+        "{output}"
+    );
 
     // The default agent's directory is not accessible to other users.
-    let (exit, message) =
-        self::plan(&format!("{line} --data-dir /var/lib/warren/agent-acme"), &fresh_host()).unwrap_err();
+    let (exit, message) = self::plan(
+        &format!("{line} --data-dir /var/lib/warren/agent-acme"),
+        &fresh_host(),
+    )
+    .unwrap_err();
     assert!(
-        exit == Exit::Usage && message.contains("move the directory to `/var/lib/warren-agent-acme`"),
+        exit == Exit::Usage
+            && message.contains("move the directory to `/var/lib/warren-agent-acme`"),
         "{message}"
     );
 
     // An instance's user is removed even if other agents remain.
     let acme = InstallPaths::agent(Some("acme".parse().unwrap()));
-    let host = HostState { has_other_units: true, ..simulate(&plan, fresh_host()) };
-    let options =
-        uninstall_plan::UninstallOptions { data_dir: acme.data_dir(), ..uninstall_options(false, true) };
+    let host = HostState {
+        has_other_units: true,
+        ..simulate(&plan, fresh_host())
+    };
+    let options = uninstall_plan::UninstallOptions {
+        data_dir: acme.data_dir(),
+        ..uninstall_options(false, true)
+    };
     let removal = lines(&uninstall_plan::plan_uninstall(&acme, &options, &host).unwrap());
-    let last = ["run userdel warren-acme", "remove /etc/sysusers.d/warren-agent-acme.conf"];
+    let last = [
+        "run userdel warren-acme",
+        "remove /etc/sysusers.d/warren-agent-acme.conf",
+    ];
     assert!(removal.ends_with(&last.map(str::to_owned)), "{removal:?}");
 }
 
 #[test]
 fn login_account_is_neither_used_nor_removed() {
-    let host = HostState { is_login_account: true, service_ids: Some(SERVICE), ..fresh_host() };
+    let host = HostState {
+        is_login_account: true,
+        service_ids: Some(SERVICE),
+        ..fresh_host()
+    };
     let (exit, message) = plan(&format!("{FLAGS} --token eyJ"), &host).unwrap_err();
-    assert!(exit == Exit::Refused && message.contains("is a login account"), "{message}");
+    assert!(
+        exit == Exit::Refused && message.contains("is a login account"),
+        "{message}"
+    );
     assert!(plan(&format!("{FLAGS} --token eyJ --force"), &host).is_ok());
-    let installed = HostState { is_login_account: true, ..installed() };
-    let plan = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, true), &installed).unwrap();
-    assert!(!lines(&plan).iter().any(|line| line.contains("userdel")), "{plan:?}");
+    let installed = HostState {
+        is_login_account: true,
+        ..installed()
+    };
+    let plan =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, true), &installed)
+            .unwrap();
+    assert!(
+        !lines(&plan).iter().any(|line| line.contains("userdel")),
+        "{plan:?}"
+    );
 }
 
 fn uninstall_options(leave: bool, purge: bool) -> uninstall_plan::UninstallOptions {
@@ -443,7 +617,8 @@ fn uninstall_options(leave: bool, purge: bool) -> uninstall_plan::UninstallOptio
 #[test]
 fn uninstall_keeps_identity_and_config() {
     let plan =
-        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &installed()).unwrap();
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &installed())
+            .unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -453,7 +628,8 @@ fn uninstall_keeps_identity_and_config() {
         ]
     );
     let nothing =
-        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &fresh_host()).unwrap();
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &fresh_host())
+            .unwrap();
     assert_eq!(nothing, InstallPlan::default());
 }
 
@@ -461,7 +637,8 @@ fn uninstall_keeps_identity_and_config() {
 fn agent_leaves_group_before_purge() {
     let mut host = installed();
     host.dirs.insert("/var/lib/warren/agent".into());
-    let plan = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, true), &host).unwrap();
+    let plan =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, true), &host).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -482,26 +659,47 @@ fn agent_leaves_group_before_purge() {
             "remove /usr/local/bin/warren",
         ]
     );
-    let stopped = HostState { active: false, ..installed() };
-    let error =
-        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, false), &stopped).unwrap_err();
+    let stopped = HostState {
+        active: false,
+        ..installed()
+    };
+    let error = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, false), &stopped)
+        .unwrap_err();
     assert!(error.to_string().contains("is not running"), "{error}");
     // A rerun after a failed step, when the agent has already left its group.
-    let halfway = HostState { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
-    let resumed = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, true), &halfway).unwrap();
-    assert_eq!(lines(&resumed)[0], "run systemctl disable --now warren-agent.service");
+    let halfway = HostState {
+        has_left: true,
+        enrolled: false,
+        agent: None,
+        active: false,
+        ..installed()
+    };
+    let resumed =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, true), &halfway).unwrap();
+    assert_eq!(
+        lines(&resumed)[0],
+        "run systemctl disable --now warren-agent.service"
+    );
 }
 
 #[test]
 fn uninstall_removes_drop_in_and_reloads_systemd() {
     let host = simulate(
-        &plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &fresh_host()).unwrap(),
+        &plan(
+            &format!("{FLAGS} --token eyJ --data-dir /data/warren"),
+            &fresh_host(),
+        )
+        .unwrap(),
         fresh_host(),
     );
-    let mut of_package = HostState { packaged: true, ..host };
+    let mut of_package = HostState {
+        packaged: true,
+        ..host
+    };
     of_package.files.remove(&paths().unit_file());
     let plan =
-        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &of_package).unwrap();
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &of_package)
+            .unwrap();
     assert_eq!(
         lines(&plan)[1..],
         [
@@ -517,7 +715,13 @@ fn dir_with_foreign_files_is_not_agent_data_dir() {
     let dir = tempfile::tempdir().unwrap();
     assert!(is_agent_data_dir(&dir.path().join("absent")).unwrap());
     // The files of an agent that is awaiting approval.
-    for name in ["agent.key", "boot-id", "pending-approval", "group.lock", "boot-id.7sFq-x_A.new"] {
+    for name in [
+        "agent.key",
+        "boot-id",
+        "pending-approval",
+        "group.lock",
+        "boot-id.7sFq-x_A.new",
+    ] {
         std::fs::write(dir.path().join(name), "").unwrap();
     }
     assert!(is_agent_data_dir(dir.path()).unwrap());
@@ -527,16 +731,33 @@ fn dir_with_foreign_files_is_not_agent_data_dir() {
 
 #[test]
 fn purge_keeps_shared_and_foreign_files() {
-    let mut host = HostState { has_other_units: true, ..installed() };
-    let plan = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, true), &host).unwrap();
+    let mut host = HostState {
+        has_other_units: true,
+        ..installed()
+    };
+    let plan =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, true), &host).unwrap();
     let shared = ["userdel", "sysusers", BINARY_PATH, "/etc/warren if"];
-    assert!(lines(&plan).iter().all(|line| shared.iter().all(|word| !line.contains(word))), "{plan:?}");
+    assert!(
+        lines(&plan)
+            .iter()
+            .all(|line| shared.iter().all(|word| !line.contains(word))),
+        "{plan:?}"
+    );
 
-    host.dirs.insert(Path::new("/var/lib/warren/agent").to_owned());
-    let foreign_dir =
-        uninstall_plan::UninstallOptions { is_agent_data_dir: false, ..uninstall_options(false, true) };
+    host.dirs
+        .insert(Path::new("/var/lib/warren/agent").to_owned());
+    let foreign_dir = uninstall_plan::UninstallOptions {
+        is_agent_data_dir: false,
+        ..uninstall_options(false, true)
+    };
     let error = uninstall_plan::plan_uninstall(&paths(), &foreign_dir, &host).unwrap_err();
-    assert!(error.to_string().contains("contains files that do not belong to an agent"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("contains files that do not belong to an agent"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -545,7 +766,8 @@ fn config_paths_become_absolute_and_headers_are_redacted() {
     let cwd = std::env::current_dir().unwrap();
     let up = "../".repeat(cwd.components().count() - 1);
     let name = format!("{up}{}", dir.path().strip_prefix("/").unwrap().display());
-    let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
+    let authority =
+        warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     std::fs::write(dir.path().join("ca.pem"), authority.bundle_pem()).unwrap();
     std::fs::write(dir.path().join("token"), "hush").unwrap();
     let config = dir.path().join("more.yaml");
@@ -556,25 +778,43 @@ fn config_paths_become_absolute_and_headers_are_redacted() {
     };
     std::fs::write(&config, otlp("hush")).unwrap();
     let line = format!("{FLAGS} --config {}", config.display());
-    let host = simulate(&plan(&format!("{line} --token eyJ"), &fresh_host()).unwrap(), fresh_host());
+    let host = simulate(
+        &plan(&format!("{line} --token eyJ"), &fresh_host()).unwrap(),
+        fresh_host(),
+    );
     let text = host.file_text(&paths().config()).unwrap();
     let absolute = cwd.join(&name);
-    assert!(text.contains(&format!("ca: {}/ca.pem", absolute.display())), "{text}");
-    assert!(text.contains(&format!("authorization=@{}/token", absolute.display())), "{text}");
+    assert!(
+        text.contains(&format!("ca: {}/ca.pem", absolute.display())),
+        "{text}"
+    );
+    assert!(
+        text.contains(&format!("authorization=@{}/token", absolute.display())),
+        "{text}"
+    );
     assert!(text.contains("x-key=hush"), "{text}");
 
     std::fs::write(&config, otlp("quiet")).unwrap();
     let (exit, message) = plan(&line, &host).unwrap_err();
-    assert!(exit == Exit::Refused && message.contains("otlp: (redacted) -> (redacted)"), "{message}");
+    assert!(
+        exit == Exit::Refused && message.contains("otlp: (redacted) -> (redacted)"),
+        "{message}"
+    );
     let output = describe::describe_plan(&plan(&format!("{line} --force"), &host).unwrap());
-    assert!(!output.contains("quiet") && !output.contains("hush"), "{output}");
+    assert!(
+        !output.contains("quiet") && !output.contains("hush"),
+        "{output}"
+    );
 }
 
 #[test]
 fn re_enroll_discards_previous_identity() {
     let host = installed_with_data();
     let (exit, message) = plan("--re-enroll", &host).unwrap_err();
-    assert!(exit == Exit::Usage && message.contains("--token"), "{message}");
+    assert!(
+        exit == Exit::Usage && message.contains("--token"),
+        "{message}"
+    );
     let re_enroll = plan("--re-enroll --token eyJ", &host).unwrap();
     assert_eq!(
         lines(&re_enroll),
@@ -588,7 +828,10 @@ fn re_enroll_discards_previous_identity() {
             "remove /etc/warren/agent.token",
         ]
     );
-    assert!(re_enroll.changes[0].starts_with("discarded the identity of agt-1"), "{re_enroll:?}");
+    assert!(
+        re_enroll.changes[0].starts_with("discarded the identity of agt-1"),
+        "{re_enroll:?}"
+    );
 }
 
 #[test]
@@ -596,8 +839,15 @@ fn gateway_install_needs_no_token() {
     let paths = InstallPaths::gateway();
     let given = warren_gateway::config::GatewayOverrides::default()
         .with(serde_json::json!({"public_url": "https://gateway.example.com"}));
-    let settings = super::gateway::merge_settings(&paths, &given, Default::default(), None).unwrap();
-    let options = plan::InstallOptions { settings, token: None, start: true, force: false, re_enroll: false };
+    let settings =
+        super::gateway::merge_settings(&paths, &given, Default::default(), None).unwrap();
+    let options = plan::InstallOptions {
+        settings,
+        token: None,
+        start: true,
+        force: false,
+        re_enroll: false,
+    };
     let plan = plan::plan_install(&paths, &options, &fresh_host()).unwrap();
     assert_eq!(
         lines(&plan)[3..],
@@ -612,15 +862,24 @@ fn gateway_install_needs_no_token() {
         ]
     );
     let output = describe::describe_plan(&plan);
-    assert!(output.contains("ExecStart=/usr/local/bin/warren gateway --config"), "{output}");
+    assert!(
+        output.contains("ExecStart=/usr/local/bin/warren gateway --config"),
+        "{output}"
+    );
 }
 
 #[test]
 fn egress_allow_flag_replaces_the_allow_list_and_keeps_other_rules() {
-    let args = args(&format!("{FLAGS} --egress-allow db.corp:5432,10.0.0.0/8 --egress-allow *.corp"));
+    let args = args(&format!(
+        "{FLAGS} --egress-allow db.corp:5432,10.0.0.0/8 --egress-allow *.corp"
+    ));
     let installed = "egress: {allow: [old.corp], deny: [10.9.0.0/16]}";
-    let text = settings::merge_settings(&paths(), &args, Some(installed)).unwrap().text;
-    let expected =
-        serde_json::json!({ "allow": ["db.corp:5432", "10.0.0.0/8", "*.corp"], "deny": ["10.9.0.0/16"] });
-    assert_eq!(settings::parse_mapping("test", &text).unwrap()["egress"], expected);
+    let text = settings::merge_settings(&paths(), &args, Some(installed))
+        .unwrap()
+        .text;
+    let expected = serde_json::json!({ "allow": ["db.corp:5432", "10.0.0.0/8", "*.corp"], "deny": ["10.9.0.0/16"] });
+    assert_eq!(
+        settings::parse_mapping("test", &text).unwrap()["egress"],
+        expected
+    );
 }

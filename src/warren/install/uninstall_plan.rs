@@ -36,10 +36,13 @@ pub(super) fn plan_uninstall(
             );
             return Err(CliError::new(Exit::Refused, message));
         }
-        plan.steps.push(InstallStep::Touch(options.data_dir.join(LEAVE_REQUEST_FILE)));
+        plan.steps.push(InstallStep::Touch(
+            options.data_dir.join(LEAVE_REQUEST_FILE),
+        ));
         plan.steps.push(systemctl(&["stop", &unit]));
         plan.steps.push(InstallStep::VerifyLeftGroup);
-        plan.changes.push("removed the agent from its group".to_owned());
+        plan.changes
+            .push("removed the agent from its group".to_owned());
     }
     if own_unit || host.enabled || host.active {
         plan.steps.push(systemctl(&["disable", "--now", &unit]));
@@ -58,7 +61,8 @@ pub(super) fn plan_uninstall(
     }
     if own_unit {
         plan.steps.push(InstallStep::Remove(paths.unit_file()));
-        plan.changes.push(format!("removed unit {}", paths.unit_file().display()));
+        plan.changes
+            .push(format!("removed unit {}", paths.unit_file().display()));
     }
     if plan.steps.len() > before_units {
         plan.steps.push(systemctl(&["daemon-reload"]));
@@ -90,10 +94,19 @@ fn plan_purge(
             return Err(CliError::new(Exit::Refused, message));
         }
         plan.back_up(&options.data_dir, host);
-        plan.steps.push(InstallStep::RemoveDirAll(options.data_dir.clone()));
-        plan.changes.push(format!("removed {}, including the agent's identity", options.data_dir.display()));
+        plan.steps
+            .push(InstallStep::RemoveDirAll(options.data_dir.clone()));
+        plan.changes.push(format!(
+            "removed {}, including the agent's identity",
+            options.data_dir.display()
+        ));
     }
-    for path in [paths.config(), paths.config_backup(), paths.site_key(), paths.ca()] {
+    for path in [
+        paths.config(),
+        paths.config_backup(),
+        paths.site_key(),
+        paths.ca(),
+    ] {
         if host.files.contains_key(&path) {
             plan.back_up(&path, host);
             plan.changes.push(format!("removed {}", path.display()));
@@ -103,8 +116,10 @@ fn plan_purge(
     // Shared files are removed only with the last Warren service.
     let is_last = !host.has_other_units && !host.packaged;
     if is_last {
-        plan.steps.push(InstallStep::RemoveIfEmpty(CONFIG_DIR.into()));
-        plan.steps.push(InstallStep::RemoveIfEmpty(STATE_DIR.into()));
+        plan.steps
+            .push(InstallStep::RemoveIfEmpty(CONFIG_DIR.into()));
+        plan.steps
+            .push(InstallStep::RemoveIfEmpty(STATE_DIR.into()));
     }
     // No other service uses an instance's user.
     if (is_last || paths.instance.is_some()) && host.files.contains_key(&paths.sysusers_file()) {

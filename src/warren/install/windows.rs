@@ -73,10 +73,12 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         return Err(CliError::usage(message).into());
     }
     let token = args.site.token.clone().filter(|token| !token.is_empty());
-    let token = token.map(|token| RegistrationToken::from(token).read()).transpose();
+    let token = token
+        .map(|token| RegistrationToken::from(token).read())
+        .transpose();
     let token = token.context("failed to read the token")?;
-    let enrolled =
-        read_agent_ids(&settings.data_dir)?.filter(|_| !settings.data_dir.join("left-group").exists());
+    let enrolled = read_agent_ids(&settings.data_dir)?
+        .filter(|_| !settings.data_dir.join("left-group").exists());
     existing_agent::check_token_group(token.as_deref(), enrolled.map(|ids| ids.group))?;
     let installed_key = read_text(&paths.site_key())?;
     let new_key = settings.site_key.as_deref().map(String::as_str);
@@ -99,7 +101,10 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     ];
     let current_exe = std::env::current_exe().context("failed to locate the warren binary")?;
     if current_exe != Path::new(BINARY_PATH) {
-        steps.push(WindowsStep::Copy { from: current_exe, to: BINARY_PATH.into() });
+        steps.push(WindowsStep::Copy {
+            from: current_exe,
+            to: BINARY_PATH.into(),
+        });
     }
     steps.push(WindowsStep::Register);
     // Registration creates the service account. Restrict the directories before writing any secret.
@@ -108,22 +113,48 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     if replaces_key {
         steps.push(move_to_backup(paths.site_key()));
     }
-    steps.extend(settings.site_key.map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())));
+    steps.extend(
+        settings
+            .site_key
+            .map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())),
+    );
     steps.extend(token.map(|text| WindowsStep::Write(paths.token(), text.into_bytes())));
-    steps.push(WindowsStep::Write(paths.config(), settings.text.into_bytes()));
+    steps.push(WindowsStep::Write(
+        paths.config(),
+        settings.text.into_bytes(),
+    ));
     if !args.no_start {
-        steps.extend([WindowsStep::Start, WindowsStep::AwaitReady, WindowsStep::Remove(paths.token())]);
+        steps.extend([
+            WindowsStep::Start,
+            WindowsStep::AwaitReady,
+            WindowsStep::Remove(paths.token()),
+        ]);
     }
     if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
-    let ready = WindowsStepExecutor { paths: &paths, wait: args.wait }.apply(&steps).await?;
+    let ready = WindowsStepExecutor {
+        paths: &paths,
+        wait: args.wait,
+    }
+    .apply(&steps)
+    .await?;
     let message = match &ready {
         Some(ready) => format!("Agent {} is running in group {}.", ready.id, ready.group),
-        None => format!("Installed but not started. To start it, run: net start {}", paths.service()),
+        None => format!(
+            "Installed but not started. To start it, run: net start {}",
+            paths.service()
+        ),
     };
     let (agent, group) = ready.map(|ready| (ready.id, ready.group)).unzip();
-    format.show_result(&WindowsInstallOutput { service: paths.service(), agent, group }, message)
+    format.show_result(
+        &WindowsInstallOutput {
+            service: paths.service(),
+            agent,
+            group,
+        },
+        message,
+    )
 }
 
 async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -133,11 +164,21 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let agent = read_agent_ids(&data_dir)?.map(|ids| ids.agent);
     let mut steps = Vec::new();
     if let Some(id) = agent.clone().filter(|_| args.leave) {
-        steps.push(WindowsStep::Write(data_dir.join(LEAVE_REQUEST_FILE), Vec::new()));
+        steps.push(WindowsStep::Write(
+            data_dir.join(LEAVE_REQUEST_FILE),
+            Vec::new(),
+        ));
         steps.push(WindowsStep::Stop);
-        steps.push(WindowsStep::VerifyLeftGroup { marker: data_dir.join("left-group"), id });
+        steps.push(WindowsStep::VerifyLeftGroup {
+            marker: data_dir.join("left-group"),
+            id,
+        });
     }
-    steps.extend([WindowsStep::Stop, WindowsStep::Unregister, WindowsStep::Remove(paths.ready_file())]);
+    steps.extend([
+        WindowsStep::Stop,
+        WindowsStep::Unregister,
+        WindowsStep::Remove(paths.ready_file()),
+    ]);
     if args.purge {
         anyhow::ensure!(
             warren_agent::contains_only_agent_files(&data_dir)?,
@@ -145,20 +186,36 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
             data_dir.display()
         );
         let kept = [data_dir, paths.site_key(), paths.config()];
-        steps.extend(kept.into_iter().filter(|path| path.exists()).map(move_to_backup));
+        steps.extend(
+            kept.into_iter()
+                .filter(|path| path.exists())
+                .map(move_to_backup),
+        );
         steps.extend(paths.files().map(WindowsStep::Remove));
     }
     if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
-    WindowsStepExecutor { paths: &paths, wait: std::time::Duration::ZERO }.apply(&steps).await?;
+    WindowsStepExecutor {
+        paths: &paths,
+        wait: std::time::Duration::ZERO,
+    }
+    .apply(&steps)
+    .await?;
     let message = match agent.as_deref().filter(|_| !args.leave) {
         Some(id) => format!(
             "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
         ),
         None => "Uninstalled.".to_owned(),
     };
-    format.show_result(&WindowsInstallOutput { service: paths.service(), agent, group: None }, message)
+    format.show_result(
+        &WindowsInstallOutput {
+            service: paths.service(),
+            agent,
+            group: None,
+        },
+        message,
+    )
 }
 
 fn read_agent_ids(data_dir: &Path) -> anyhow::Result<Option<AgentIdFile>> {
@@ -175,7 +232,9 @@ fn resolve_paths(selector: &ServiceSelector) -> anyhow::Result<InstallPaths> {
     if selector.root.is_some() {
         return Err(CliError::usage("--root is not supported on Windows").into());
     }
-    Ok(InstallPaths { instance: selector.instance.clone() })
+    Ok(InstallPaths {
+        instance: selector.instance.clone(),
+    })
 }
 
 fn print_dry_run(steps: &[WindowsStep], paths: &InstallPaths) -> anyhow::Result<()> {

@@ -24,7 +24,9 @@ fn needs_escape(char: char) -> bool {
     match char {
         '\n' | '\t' => false,
         // Bidirectional marks, embeddings, overrides and isolates, and line and paragraph separators.
-        '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
+        '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+            true
+        }
         // C0, DEL and C1.
         other => other.is_control(),
     }
@@ -36,8 +38,14 @@ mod tests {
 
     #[test]
     fn control_and_bidi_characters_are_escaped() {
-        assert_eq!(escape_control_chars("\u{1b}]0;owned\u{7}"), "\\u001b]0;owned\\u0007");
-        assert_eq!(escape_control_chars("a\u{9b}2Jb\u{7f}\rc"), "a\\u009b2Jb\\u007f\\u000dc");
+        assert_eq!(
+            escape_control_chars("\u{1b}]0;owned\u{7}"),
+            "\\u001b]0;owned\\u0007"
+        );
+        assert_eq!(
+            escape_control_chars("a\u{9b}2Jb\u{7f}\rc"),
+            "a\\u009b2Jb\\u007f\\u000dc"
+        );
         assert_eq!(escape_control_chars("eva\u{202e}moc"), "eva\\u202emoc");
         for text in ["zwei\nZeilen\t", "Łódź – 東京 עברית 🐇"] {
             assert!(matches!(escape_control_chars(text), Cow::Borrowed(same) if same == text));

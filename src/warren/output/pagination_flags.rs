@@ -10,7 +10,12 @@ pub(crate) struct PaginationArgs {
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub(crate) limit: u32,
     /// Show the next page of results, using the token printed with the previous page
-    #[arg(long = "page-token", value_name = "TOKEN", default_value = "", hide_default_value = true)]
+    #[arg(
+        long = "page-token",
+        value_name = "TOKEN",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) page_token: String,
 }
 

@@ -25,12 +25,21 @@ pub(crate) struct TextPage {
 
 impl TextPage {
     pub(crate) fn new(terminal: bool) -> Self {
-        Self { text: String::new(), fields: Vec::new(), terminal, bold: terminal, width: None }
+        Self {
+            text: String::new(),
+            fields: Vec::new(),
+            terminal,
+            bold: terminal,
+            width: None,
+        }
     }
 
     /// Disables bold headers if `plain` is true.
     pub(crate) fn disable_bold_if(self, plain: bool) -> Self {
-        Self { bold: self.bold && !plain, ..self }
+        Self {
+            bold: self.bold && !plain,
+            ..self
+        }
     }
 
     /// Sets the maximum width. Tables drop columns to fit it.
@@ -42,7 +51,8 @@ impl TextPage {
     pub(crate) fn field(&mut self, name: &str, value: impl ToString) {
         let value = value.to_string();
         if !value.is_empty() {
-            self.fields.push((name.to_owned(), escape_control_chars(&value).into_owned()));
+            self.fields
+                .push((name.to_owned(), escape_control_chars(&value).into_owned()));
         }
     }
 
@@ -52,11 +62,17 @@ impl TextPage {
         self.flush_fields();
         self.blank_line();
         let display_cell = |cell: String| {
-            if cell.is_empty() { "-".into() } else { escape_control_chars(&cell).into_owned() }
+            if cell.is_empty() {
+                "-".into()
+            } else {
+                escape_control_chars(&cell).into_owned()
+            }
         };
         let (columns, rows) = columns::without_unused(columns, rows.into_iter().collect());
-        let rows: Vec<Vec<String>> =
-            rows.into_iter().map(|row| row.into_iter().map(display_cell).collect()).collect();
+        let rows: Vec<Vec<String>> = rows
+            .into_iter()
+            .map(|row| row.into_iter().map(display_cell).collect())
+            .collect();
         let fitted = columns::fit_to_width(&columns, &rows, self.width);
         let kept: Vec<_> = fitted.iter().map(|column| column.index).collect();
         let mut table = Table::new();
@@ -67,7 +83,10 @@ impl TextPage {
         }
         for (column, fitted) in table.column_iter_mut().zip(&fitted) {
             column.set_padding((0, 2));
-            if let Some(width) = fitted.wrap.and_then(|wrap| u16::try_from(wrap + columns::GAP).ok()) {
+            if let Some(width) = fitted
+                .wrap
+                .and_then(|wrap| u16::try_from(wrap + columns::GAP).ok())
+            {
                 column.set_constraint(ColumnConstraint::Absolute(Width::Fixed(width)));
             }
         }
@@ -79,10 +98,18 @@ impl TextPage {
                 self.text.push_str(&format!("{line}\n"));
             }
         }
-        let hidden: Vec<_> = (0..columns.len()).filter(|column| !kept.contains(column)).collect();
+        let hidden: Vec<_> = (0..columns.len())
+            .filter(|column| !kept.contains(column))
+            .collect();
         if !hidden.is_empty() {
-            let names: Vec<_> = hidden.iter().map(|column| columns[*column].to_lowercase()).collect();
-            self.text.push_str(&format!("(use -o wide to also show: {})\n", names.join(", ")));
+            let names: Vec<_> = hidden
+                .iter()
+                .map(|column| columns[*column].to_lowercase())
+                .collect();
+            self.text.push_str(&format!(
+                "(use -o wide to also show: {})\n",
+                names.join(", ")
+            ));
         }
     }
 
@@ -98,7 +125,11 @@ impl TextPage {
     /// Adds a document that may be redirected to a file. Control characters are escaped only on a terminal.
     pub(crate) fn document(&mut self, text: &str) {
         self.flush_fields();
-        self.text.push_str(&if self.terminal { escape_control_chars(text) } else { text.into() });
+        self.text.push_str(&if self.terminal {
+            escape_control_chars(text)
+        } else {
+            text.into()
+        });
         if !text.ends_with('\n') {
             self.text.push('\n');
         }
@@ -115,10 +146,18 @@ impl TextPage {
             return;
         }
         self.blank_line();
-        let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or_default().min(MAX_NAME_WIDTH);
+        let width = fields
+            .iter()
+            .map(|(name, _)| name.len())
+            .max()
+            .unwrap_or_default()
+            .min(MAX_NAME_WIDTH);
         for (name, value) in fields {
             let mut lines = value.lines();
-            self.text.push_str(&format!("{name:width$}  {}\n", lines.next().unwrap_or_default()));
+            self.text.push_str(&format!(
+                "{name:width$}  {}\n",
+                lines.next().unwrap_or_default()
+            ));
             for line in lines {
                 self.text.push_str(&format!("{:width$}  {line}\n", ""));
             }
@@ -142,7 +181,13 @@ mod tests {
         page.field("group", "demo");
         page.field("customer", "");
         page.field("leader", "agt-1\nagt-2");
-        page.table(&["A", "B"], [vec!["1".into(), String::new()], vec!["long".into(), "x".into()]]);
+        page.table(
+            &["A", "B"],
+            [
+                vec!["1".into(), String::new()],
+                vec!["long".into(), "x".into()],
+            ],
+        );
         assert_eq!(
             page.finish(),
             "group   demo\nleader  agt-1\n        agt-2\n\nA     B\n1     -\nlong  x\n"
@@ -153,7 +198,10 @@ mod tests {
     fn metadata_column_is_shown_only_if_a_row_uses_it() {
         let mut page = TextPage::new(false);
         let row = |cells: [&str; 3]| cells.map(String::from).to_vec();
-        page.table(&["A", "DISPLAY NAME", "LABELS"], [row(["1", "", "a=b"]), row(["2", "", ""])]);
+        page.table(
+            &["A", "DISPLAY NAME", "LABELS"],
+            [row(["1", "", "a=b"]), row(["2", "", ""])],
+        );
         assert_eq!(page.finish(), "A  LABELS\n1  a=b\n2  -\n");
     }
 
@@ -166,7 +214,10 @@ mod tests {
         page.lines([NAME]);
         page.document(NAME);
         let text = page.finish().replace("\u{1b}[1mNAME\u{1b}[0m", "");
-        assert!(!text.contains('\u{1b}') && text.matches("a\\u001b[2J").count() == 4, "{text:?}");
+        assert!(
+            !text.contains('\u{1b}') && text.matches("a\\u001b[2J").count() == 4,
+            "{text:?}"
+        );
         let mut file = TextPage::new(false);
         file.document(NAME);
         assert_eq!(file.finish(), format!("{NAME}\n"));
@@ -175,9 +226,15 @@ mod tests {
     #[test]
     fn long_detail_is_wrapped_to_the_terminal_width() {
         let mut page = TextPage::new(false).with_width(Some(40));
-        page.table(&["AGENT", "CHECK", "DETAIL"], [vec!["a".into(), "db".into(), "word ".repeat(30)]]);
+        page.table(
+            &["AGENT", "CHECK", "DETAIL"],
+            [vec!["a".into(), "db".into(), "word ".repeat(30)]],
+        );
         let text = page.finish();
-        assert!(text.lines().all(|line| line.len() <= 40) && text.matches("word").count() == 30, "{text}");
+        assert!(
+            text.lines().all(|line| line.len() <= 40) && text.matches("word").count() == 30,
+            "{text}"
+        );
     }
 
     #[test]

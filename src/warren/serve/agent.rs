@@ -7,7 +7,8 @@ use serde_json::json;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_agent::{
-    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, ReloadableConfig, UplinkStatus,
+    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, ReloadableConfig,
+    UplinkStatus,
 };
 use warren_core::{status::ConditionKind, trace::OtlpHeaderOverrides};
 use warren_net::{conditions::ProcessConditions, dial::proxy_env};
@@ -56,7 +57,11 @@ fn run_with_config(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> 
     }
     let swept = CancellationToken::new();
     runtime::run_server(config.threads, serve(args, config, swept.clone()))?;
-    if swept.is_cancelled() { restart() } else { Ok(()) }
+    if swept.is_cancelled() {
+        restart()
+    } else {
+        Ok(())
+    }
 }
 
 /// Replaces this process with a new one, which enrolls as a new agent.
@@ -64,8 +69,12 @@ fn run_with_config(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> 
 fn restart() -> anyhow::Result<()> {
     use std::{env, os::unix::process::CommandExt, process::Command};
     let mut command = Command::new(env::current_exe()?);
-    let error = command.args(env::args_os().skip(1)).env_remove(hot_restart::ENVIRONMENT_VARIABLE).exec();
-    Err(anyhow::Error::new(error).context("failed to restart the agent; start it again to enroll it"))
+    let error = command
+        .args(env::args_os().skip(1))
+        .env_remove(hot_restart::ENVIRONMENT_VARIABLE)
+        .exec();
+    Err(anyhow::Error::new(error)
+        .context("failed to restart the agent; start it again to enroll it"))
 }
 
 /// Fails, so that the service manager starts a new process, which enrolls as a new agent.
@@ -75,12 +84,21 @@ fn restart() -> anyhow::Result<()> {
 }
 
 /// Runs the agent. Cancels `swept` if it stopped in order to enroll again.
-async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationToken) -> anyhow::Result<()> {
+async fn serve(
+    args: &AgentArgs,
+    mut config: AgentConfig,
+    swept: CancellationToken,
+) -> anyhow::Result<()> {
     let filter = &config.reloadable.log_filter;
     let gauges = config.metrics.map(|_| GaugeRetention::Forever);
     let logs = LogBuffer::default();
-    let telemetry =
-        Telemetry::start(filter, config.log_format, gauges, &config.data_dir, Some(logs.clone()))?;
+    let telemetry = Telemetry::start(
+        filter,
+        config.log_format,
+        gauges,
+        &config.data_dir,
+        Some(logs.clone()),
+    )?;
     let signals = ShutdownSignals::listen_with_reload()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
@@ -106,8 +124,11 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     config.metrics_bound = metrics;
     if !is_successor {
         let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
-        let locking = DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);
-        let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
+        let locking =
+            DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);
+        let Some(lock) = signals.drain.run_until_cancelled(locking).await else {
+            return Ok(());
+        };
         lock?.hold_until_exit();
         conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     }
@@ -132,8 +153,10 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     }));
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
-    let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
-    let _filter_task = reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry.clone());
+    let exporter =
+        exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
+    let _filter_task =
+        reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry.clone());
     let ready = agent.wait_until_ready();
     let state = agent.watch_uplink();
     let server = Server::Agent(agent.handover());
@@ -175,12 +198,19 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
 
 /// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
 /// agent stops.
-async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watch::Receiver<UplinkStatus>) {
+async fn maintain_ready_file(
+    path: &Path,
+    info: &AgentReadyFile,
+    mut state: watch::Receiver<UplinkStatus>,
+) {
     let is_serving = |state: &UplinkStatus| state.verified > 0 && !state.revoked;
     // A ready file error must not stop the agent.
     let log_error = |result: anyhow::Result<()>| {
         if let Err(error) = result {
-            tracing::warn!(error = format!("{error:#}"), "failed to update the ready file");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to update the ready file"
+            );
         }
     };
     loop {
@@ -210,10 +240,21 @@ fn otlp_resource(info: &AgentInfo, agent_name: &str) -> OtlpResource {
 
 impl AgentReadyFile {
     fn new(ready: AgentInfo, metrics: Option<SocketAddr>) -> Self {
-        let AgentInfo { id, group, group_name, peer_address } = ready;
+        let AgentInfo {
+            id,
+            group,
+            group_name,
+            peer_address,
+        } = ready;
         let id = id.to_string();
         let group_id = group.to_string();
-        Self { id, group: group_name, group_id, peer: peer_address, metrics }
+        Self {
+            id,
+            group: group_name,
+            group_id,
+            peer: peer_address,
+            metrics,
+        }
     }
 }
 
@@ -227,7 +268,9 @@ fn reload_log_filter_on_change(
             let filter = live.borrow_and_update().log_filter.clone();
             match telemetry.set_log_filter(&filter) {
                 Ok(()) => tracing::info!(filter, "log filter applied"),
-                Err(error) => tracing::error!(%error, "invalid log filter; keeping the previous one"),
+                Err(error) => {
+                    tracing::error!(%error, "invalid log filter; keeping the previous one")
+                }
             }
         }
     }))
@@ -251,9 +294,15 @@ fn overrides(args: &AgentArgs) -> ConfigOverrides {
 /// Builds the agent's config overrides from `site` and the environment, for commands such as `warren doctor`
 /// that do not accept all of the agent's flags.
 pub(crate) fn overrides_from_site_and_env(site: &SiteArgs) -> ConfigOverrides {
-    let otlp_headers =
-        OtlpHeaderOverrides { flags: Vec::new(), environment: nonempty_env_var("WARREN_OTLP_HEADERS") };
-    ConfigOverrides { otlp_headers, ..site_overrides(site) }.with(json!({
+    let otlp_headers = OtlpHeaderOverrides {
+        flags: Vec::new(),
+        environment: nonempty_env_var("WARREN_OTLP_HEADERS"),
+    };
+    ConfigOverrides {
+        otlp_headers,
+        ..site_overrides(site)
+    }
+    .with(json!({
         "tunnels": nonempty_env_var("WARREN_TUNNELS"),
         "raft_profile": nonempty_env_var("WARREN_RAFT_PROFILE"),
         "drain_timeout": nonempty_env_var("WARREN_DRAIN_TIMEOUT"),
@@ -271,11 +320,15 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
     ConfigOverrides {
         keys: site.keys(),
         site_key: site.site_key.clone(),
-        proxy: site.proxy.clone().filter(|url| !url.is_empty()).map(|url| ProxyUrl {
-            // clap does not say which was used, and `hide_secrets` turns the flag into the variable.
-            source: "--proxy or WARREN_PROXY",
-            url,
-        }),
+        proxy: site
+            .proxy
+            .clone()
+            .filter(|url| !url.is_empty())
+            .map(|url| ProxyUrl {
+                // clap does not say which was used, and `hide_secrets` turns the flag into the variable.
+                source: "--proxy or WARREN_PROXY",
+                url,
+            }),
         environment_proxy: proxy_env::proxy_url().map(|(source, url)| ProxyUrl { source, url }),
         environment_no_proxy: proxy_env::no_proxy(),
         kubernetes_api_server: warren_net::kubernetes::api_server_from_env(),

@@ -55,8 +55,13 @@ impl DataDirLock {
         report: impl FnOnce(&str),
     ) -> Result<Self, LockError> {
         let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::PermissionDenied => LockError::PermissionDenied { path: data_dir.to_owned() },
-            _ => LockError::Io { path: data_dir.to_owned(), source },
+            io::ErrorKind::PermissionDenied => LockError::PermissionDenied {
+                path: data_dir.to_owned(),
+            },
+            _ => LockError::Io {
+                path: data_dir.to_owned(),
+                source,
+            },
         };
         let file = open_lock_file(data_dir).map_err(failed)?;
         let started = Instant::now();
@@ -67,12 +72,15 @@ impl DataDirLock {
                 Ok(()) => return Ok(Self(file)),
                 Err(TryLockError::Error(source)) => return Err(failed(source)),
                 Err(TryLockError::WouldBlock) if started.elapsed() >= timeout => {
-                    return Err(LockError::InUse { path: data_dir.to_owned() });
+                    return Err(LockError::InUse {
+                        path: data_dir.to_owned(),
+                    });
                 }
                 Err(TryLockError::WouldBlock) => {}
             }
             if let Some(report) = report.take() {
-                let detail = "the data directory is in use by another process, waiting for it to exit";
+                let detail =
+                    "the data directory is in use by another process, waiting for it to exit";
                 tracing::warn!(path = %data_dir.display(), timeout = %display_duration(timeout), "{detail}");
                 report(detail);
             }
@@ -91,15 +99,18 @@ impl DataDirLock {
 impl DataDirLock {
     /// Returns the file of the lock that this process holds.
     pub(super) fn share() -> io::Result<File> {
-        HELD.lock().as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()
+        HELD.lock()
+            .as_ref()
+            .ok_or(io::ErrorKind::NotFound)?
+            .try_clone()
     }
 
     /// Takes a predecessor's lock, which must be that of `data_dir`.
     pub(super) fn inherit(file: File, data_dir: &Path) -> anyhow::Result<Self> {
         use std::os::unix::fs::MetadataExt;
         let identify = |metadata: std::fs::Metadata| (metadata.dev(), metadata.ino());
-        let is_same =
-            data_dir.join(LOCK_FILE).metadata().ok().map(identify) == Some(identify(file.metadata()?));
+        let is_same = data_dir.join(LOCK_FILE).metadata().ok().map(identify)
+            == Some(identify(file.metadata()?));
         anyhow::ensure!(
             is_same,
             "`{}` is not the data directory of the running process; changing it needs a restart",
@@ -116,7 +127,8 @@ impl DataDirLock {
 fn open_lock_file(data_dir: &Path) -> io::Result<File> {
     permissions::create_private_dir(data_dir)?;
     let path = data_dir.join(LOCK_FILE);
-    let writable = permissions::with_private_mode(OpenOptions::new().create(true).append(true)).open(&path);
+    let writable =
+        permissions::with_private_mode(OpenOptions::new().create(true).append(true)).open(&path);
     // On a read-only disk, the file from an earlier start can still be locked.
     writable.or_else(|error| File::open(&path).map_err(|_| error))
 }
@@ -128,9 +140,17 @@ mod tests {
     #[tokio::test]
     async fn second_process_waits_for_the_first() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DataDirLock::acquire(dir.path(), Duration::ZERO, |_| panic!("it is free")).await.unwrap();
+        let first = DataDirLock::acquire(dir.path(), Duration::ZERO, |_| panic!("it is free"))
+            .await
+            .unwrap();
         let second = DataDirLock::acquire(dir.path(), Duration::ZERO, |_| {});
-        assert!(tokio::time::timeout(POLL_INTERVAL * 2, second).await.is_err());
-        DataDirLock::acquire(dir.path(), Duration::ZERO, |_| drop(first)).await.unwrap();
+        assert!(
+            tokio::time::timeout(POLL_INTERVAL * 2, second)
+                .await
+                .is_err()
+        );
+        DataDirLock::acquire(dir.path(), Duration::ZERO, |_| drop(first))
+            .await
+            .unwrap();
     }
 }

@@ -42,13 +42,23 @@ pub(crate) struct GatewayArgs {
     #[arg(long, help_heading = "Maintenance")]
     pub(super) new_admin_token: bool,
     /// Export the store to FILE (- for stdout) and exit
-    #[arg(long, value_name = "FILE", conflicts_with = "import", help_heading = "Maintenance")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with = "import",
+        help_heading = "Maintenance"
+    )]
     pub(super) export: Option<PathBuf>,
     /// Import data from FILE (- for stdin) into an empty store and exit
     #[arg(long, value_name = "FILE", help_heading = "Maintenance")]
     pub(super) import: Option<PathBuf>,
     /// Declarative setup to apply at startup and whenever the file changes (see `warren apply`)
-    #[arg(long, env = "WARREN_APPLY", value_name = "FILE", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_APPLY",
+        value_name = "FILE",
+        help_heading = "Runtime"
+    )]
     pub(super) apply: Option<PathBuf>,
     /// Delete everything that the --apply file does not declare
     #[arg(long, env = "WARREN_APPLY_PRUNE", help_heading = "Runtime", value_parser = clap::builder::BoolishValueParser::new())]
@@ -58,7 +68,12 @@ pub(crate) struct GatewayArgs {
     #[command(flatten)]
     pub(super) keys: KeyRotationArgs,
     /// JSON file to write when the gateway is ready: {"id","listen","metrics","url","ca","token"}
-    #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_READY_FILE",
+        value_name = "FILE",
+        help_heading = "Runtime"
+    )]
     pub(super) ready_file: Option<PathBuf>,
     /// Exit immediately when stdin is closed, such as when the parent process exits
     #[arg(long, hide = true)]
@@ -69,13 +84,28 @@ pub(crate) struct GatewayArgs {
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct GatewaySettings {
     /// Directory for keys and the SQLite store [default: /var/lib/warren/gateway]
-    #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR", help_heading = "Storage")]
+    #[arg(
+        long,
+        env = "WARREN_DATA_DIR",
+        value_name = "DIR",
+        help_heading = "Storage"
+    )]
     pub(super) data_dir: Option<PathBuf>,
     /// Address to listen on for tunnels, enrollment and the admin API [default: port 443 of every IPv4 and IPv6 address]
-    #[arg(long, env = "WARREN_LISTEN", value_name = "ADDR", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_LISTEN",
+        value_name = "ADDR",
+        help_heading = "Network"
+    )]
     pub(super) listen: Option<String>,
     /// URL that agents and users connect to [default: derived from --listen]
-    #[arg(long, env = "WARREN_PUBLIC_URL", value_name = "URL", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_PUBLIC_URL",
+        value_name = "URL",
+        help_heading = "Network"
+    )]
     pub(super) public_url: Option<String>,
     /// Additional hostname or IP address to include in the gateway's certificate (repeatable)
     #[arg(
@@ -87,7 +117,12 @@ pub(crate) struct GatewaySettings {
     )]
     pub(super) aliases: Vec<String>,
     /// Parent domain for resource hostnames, such as apps.example.com; these hostnames are served on the gateway's port
-    #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_DOMAIN",
+        value_name = "DOMAIN",
+        help_heading = "Network"
+    )]
     pub(super) domain: Option<String>,
     /// Address or CIDR range of a load balancer whose PROXY protocol and X-Forwarded-For headers are accepted (repeatable)
     #[arg(
@@ -103,16 +138,36 @@ pub(crate) struct GatewaySettings {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) websocket_transport: bool,
     /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come from a public CA and is reloaded when the file changes
-    #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
+    #[arg(
+        long,
+        env = "WARREN_CALLER_CERT",
+        value_name = "FILE",
+        help_heading = "TLS"
+    )]
     pub(super) caller_cert: Option<PathBuf>,
     /// Private key (PEM) for --caller-cert [default: read from the certificate file]
-    #[arg(long, env = "WARREN_CALLER_KEY", value_name = "FILE", help_heading = "TLS")]
+    #[arg(
+        long,
+        env = "WARREN_CALLER_KEY",
+        value_name = "FILE",
+        help_heading = "TLS"
+    )]
     pub(super) caller_key: Option<PathBuf>,
     /// URL that peer gateways use to reach this gateway [default: the public URL]
-    #[arg(long, env = "WARREN_INTERNAL_URL", value_name = "URL", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_INTERNAL_URL",
+        value_name = "URL",
+        help_heading = "Network"
+    )]
     pub(super) internal_url: Option<String>,
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
-    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
+    #[arg(
+        long,
+        env = "WARREN_METRICS",
+        value_name = "ADDR",
+        help_heading = "Observability"
+    )]
     pub(super) metrics: Option<String>,
     /// Database that stores groups, identities, tokens and the audit log: sqlite:PATH or postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
     #[arg(
@@ -124,32 +179,72 @@ pub(crate) struct GatewaySettings {
     )]
     pub(super) store: Option<String>,
     /// File containing the PostgreSQL password (or set WARREN_STORE_PASSWORD)
-    #[arg(long, env = "WARREN_STORE_PASSWORD_FILE", value_name = "FILE", help_heading = "Storage")]
+    #[arg(
+        long,
+        env = "WARREN_STORE_PASSWORD_FILE",
+        value_name = "FILE",
+        help_heading = "Storage"
+    )]
     pub(super) store_password_file: Option<PathBuf>,
     /// Default IP address on which resources listen for callers [default: 127.0.0.1]
-    #[arg(long, env = "WARREN_INGRESS_HOST", value_name = "IP", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_INGRESS_HOST",
+        value_name = "IP",
+        help_heading = "Network"
+    )]
     #[serde(rename = "ingress.host")]
     pub(super) ingress_host: Option<String>,
     /// Port range for resources that do not specify a port [default: 20000-29999]
-    #[arg(long, env = "WARREN_INGRESS_PORTS", value_name = "RANGE", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_INGRESS_PORTS",
+        value_name = "RANGE",
+        help_heading = "Network"
+    )]
     #[serde(rename = "ingress.ports")]
     pub(super) ingress_ports: Option<String>,
     /// Port range for the dedicated ports of callers [default: 30000-32767]
-    #[arg(long, env = "WARREN_DEDICATED_PORTS", value_name = "RANGE", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_DEDICATED_PORTS",
+        value_name = "RANGE",
+        help_heading = "Network"
+    )]
     #[serde(rename = "ingress.dedicated_ports")]
     pub(super) dedicated_ports: Option<String>,
     /// Host name that callers use to reach dedicated ports [default: the ingress host, or the host of the public URL]
-    #[arg(long, env = "WARREN_DEDICATED_HOST", value_name = "HOST", help_heading = "Network")]
+    #[arg(
+        long,
+        env = "WARREN_DEDICATED_HOST",
+        value_name = "HOST",
+        help_heading = "Network"
+    )]
     #[serde(rename = "ingress.dedicated_host")]
     pub(super) dedicated_host: Option<String>,
     /// File containing the key that encrypts secrets at rest; created on first start [default: DATA_DIR/operator.key]
-    #[arg(long, env = "WARREN_OPERATOR_KEY_FILE", value_name = "FILE", help_heading = "Storage")]
+    #[arg(
+        long,
+        env = "WARREN_OPERATOR_KEY_FILE",
+        value_name = "FILE",
+        help_heading = "Storage"
+    )]
     pub(super) operator_key_file: Option<PathBuf>,
     /// How long to wait for open sessions to finish on shutdown [default: 30s]
-    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "DURATION", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_DRAIN_TIMEOUT",
+        value_name = "DURATION",
+        help_heading = "Runtime"
+    )]
     pub(super) drain_timeout: Option<String>,
     /// Number of worker threads, 1 to 1024 [default: half of the CPUs]
-    #[arg(long, env = "WARREN_THREADS", value_name = "N", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_THREADS",
+        value_name = "N",
+        help_heading = "Runtime"
+    )]
     pub(super) threads: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
@@ -183,24 +278,54 @@ pub(crate) struct AgentArgs {
     #[command(flatten)]
     pub(super) site: SiteArgs,
     /// Number of parallel tunnels, 1 to 8 [default: 2]
-    #[arg(long, env = "WARREN_TUNNELS", value_name = "N", help_heading = "Gateway connection")]
+    #[arg(
+        long,
+        env = "WARREN_TUNNELS",
+        value_name = "N",
+        help_heading = "Gateway connection"
+    )]
     pub(super) tunnels: Option<String>,
     /// Raft timing profile: lan, wan or slow-disk [default: lan]
-    #[arg(long, env = "WARREN_RAFT_PROFILE", value_name = "PROFILE", help_heading = "Group")]
+    #[arg(
+        long,
+        env = "WARREN_RAFT_PROFILE",
+        value_name = "PROFILE",
+        help_heading = "Group"
+    )]
     pub(super) raft_profile: Option<String>,
     /// How long to wait for open sessions to finish on shutdown [default: 30s]
-    #[arg(long, env = "WARREN_DRAIN_TIMEOUT", value_name = "DURATION", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_DRAIN_TIMEOUT",
+        value_name = "DURATION",
+        help_heading = "Runtime"
+    )]
     pub(super) drain_timeout: Option<String>,
     /// Number of worker threads, 1 to 1024 [default: half of the CPUs]
-    #[arg(long, env = "WARREN_THREADS", value_name = "N", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_THREADS",
+        value_name = "N",
+        help_heading = "Runtime"
+    )]
     pub(super) threads: Option<String>,
     #[command(flatten)]
     pub(super) otlp: OtlpArgs,
     /// StatefulSet pod that runs this agent; if a scale-down removes the pod, the agent leaves its group
-    #[arg(long, env = "WARREN_POD", value_name = "NAMESPACE/NAME", help_heading = "Group")]
+    #[arg(
+        long,
+        env = "WARREN_POD",
+        value_name = "NAMESPACE/NAME",
+        help_heading = "Group"
+    )]
     pub(super) pod: Option<String>,
     /// Path of a JSON status file that exists only while the agent is ready. Fields: {"id","group","peer","metrics"}
-    #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
+    #[arg(
+        long,
+        env = "WARREN_READY_FILE",
+        value_name = "FILE",
+        help_heading = "Runtime"
+    )]
     pub(super) ready_file: Option<PathBuf>,
     /// Refuse to start without an egress policy or a quick-start target (set in the container image)
     #[arg(long, env = "WARREN_REQUIRE_EGRESS_POLICY", hide = true)]
@@ -224,15 +349,30 @@ pub(crate) struct AgentArgs {
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct OtlpArgs {
     /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT [default: none]
-    #[arg(long, env = "WARREN_OTLP_ENDPOINT", value_name = "URL", help_heading = "Observability")]
+    #[arg(
+        long,
+        env = "WARREN_OTLP_ENDPOINT",
+        value_name = "URL",
+        help_heading = "Observability"
+    )]
     #[serde(rename = "otlp.endpoint")]
     otlp_endpoint: Option<String>,
     /// Fraction of traces to export, 0 to 1; use the same value on gateways and agents [default: 1]
-    #[arg(long, env = "WARREN_OTLP_SAMPLE_RATIO", value_name = "RATIO", help_heading = "Observability")]
+    #[arg(
+        long,
+        env = "WARREN_OTLP_SAMPLE_RATIO",
+        value_name = "RATIO",
+        help_heading = "Observability"
+    )]
     #[serde(rename = "otlp.sample_ratio")]
     otlp_sample_ratio: Option<String>,
     /// CA certificate (PEM) for verifying an HTTPS collector [default: system trust store]
-    #[arg(long, env = "WARREN_OTLP_CA", value_name = "FILE", help_heading = "Observability")]
+    #[arg(
+        long,
+        env = "WARREN_OTLP_CA",
+        value_name = "FILE",
+        help_heading = "Observability"
+    )]
     #[serde(rename = "otlp.ca")]
     otlp_ca: Option<PathBuf>,
     /// Header to send to the collector, with its value read from FILE (repeatable). To pass values directly, set WARREN_OTLP_HEADERS to NAME=VALUE,NAME=@FILE
@@ -255,7 +395,12 @@ impl OtlpArgs {
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct LogArgs {
     /// Log filter, such as warn or info,warren_agent=debug [default: info]
-    #[arg(long = "log", env = "WARREN_LOG", value_name = "FILTER", help_heading = "Observability")]
+    #[arg(
+        long = "log",
+        env = "WARREN_LOG",
+        value_name = "FILTER",
+        help_heading = "Observability"
+    )]
     #[serde(rename = "log.filter")]
     pub(super) filter: Option<String>,
     /// Log format [default: text]

@@ -64,10 +64,16 @@ fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
     Ok(GatewayConfig::load(args.config.as_deref(), &overrides)?)
 }
 
-async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) -> anyhow::Result<()> {
+async fn serve(
+    args: &GatewayArgs,
+    config: GatewayConfig,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     if args.new_admin_token {
         let path = warren_gateway::setup::reset_admin_token(&config).await?;
-        output::print_stderr("Created a new token for user `admin`. The previous token is no longer valid.");
+        output::print_stderr(
+            "Created a new token for user `admin`. The previous token is no longer valid.",
+        );
         return output::print(&format!("{}\n", absolute(path).display()));
     }
     if let Some(file) = &args.export {
@@ -80,7 +86,13 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         return Ok(());
     }
     let gauges = config.metrics.map(|_| GaugeRetention::ExpireWhenIdle);
-    let telemetry = Telemetry::start(&config.log.filter, config.log.format, gauges, &config.data_dir, None)?;
+    let telemetry = Telemetry::start(
+        &config.log.filter,
+        config.log.format,
+        gauges,
+        &config.data_dir,
+        None,
+    )?;
     let signals = ShutdownSignals::listen()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
@@ -93,8 +105,9 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     if generation.is_none() {
         remove_ready_file(ready_file.as_deref())?;
     }
-    let not_accepting =
-        |detail: &str| ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)]);
+    let not_accepting = |detail: &str| {
+        ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)])
+    };
     let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
     let (metrics, metrics_guard) = start_metrics_server(
         config.metrics,
@@ -108,7 +121,9 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         // Lock first, so that no migration changes the store under a gateway that is still draining.
         let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
         let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
-        let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
+        let Some(lock) = signals.drain.run_until_cancelled(locking).await else {
+            return Ok(());
+        };
         lock?.hold_until_exit();
         conditions.send_replace(not_accepting(STARTING));
     }
@@ -119,16 +134,21 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         built = Gateway::build(config, tracer, generation) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
-    let probes = metrics_guard.as_ref().map(|guard| guard.readiness_probes.clone());
+    let probes = metrics_guard
+        .as_ref()
+        .map(|guard| guard.readiness_probes.clone());
     let gateway = gateway.with_readiness_probes(probes.unwrap_or_default());
     let server = Server::Gateway(gateway.handover());
     restart.wait_for_release().await?;
     restart.take_over(&server).await?;
     let info = GatewayReadyFile::new(&gateway, metrics);
-    let exporter = exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
+    let exporter =
+        exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
     let mut is_serving = gateway.readiness();
-    let _conditions_task =
-        AbortOnDropHandle::new(tokio::spawn(forward_conditions(gateway.watch_conditions(), conditions)));
+    let _conditions_task = AbortOnDropHandle::new(tokio::spawn(forward_conditions(
+        gateway.watch_conditions(),
+        conditions,
+    )));
     let running = gateway.run(signals.drain.clone(), signals.stop);
     tokio::pin!(running);
     let is_serving = tokio::select! {
@@ -159,7 +179,10 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
 }
 
 /// Copies the gateway's conditions to the channel of the metrics server, which started before the gateway.
-async fn forward_conditions(mut from: watch::Receiver<ConditionSet>, to: watch::Sender<ConditionSet>) {
+async fn forward_conditions(
+    mut from: watch::Receiver<ConditionSet>,
+    to: watch::Sender<ConditionSet>,
+) {
     from.mark_changed();
     while from.changed().await.is_ok() {
         to.send_replace(from.borrow_and_update().clone());
@@ -168,10 +191,23 @@ async fn forward_conditions(mut from: watch::Receiver<ConditionSet>, to: watch::
 
 impl GatewayReadyFile {
     fn new(gateway: &Gateway, metrics: Option<SocketAddr>) -> Self {
-        let GatewayInfo { id, listen, url, ca_path, token_path } = gateway.info().clone();
+        let GatewayInfo {
+            id,
+            listen,
+            url,
+            ca_path,
+            token_path,
+        } = gateway.info().clone();
         let id = id.to_string();
         let url = url.to_string();
-        Self { id, listen, metrics, url, ca: absolute(ca_path), token: absolute(token_path) }
+        Self {
+            id,
+            listen,
+            metrics,
+            url,
+            ca: absolute(ca_path),
+            token: absolute(token_path),
+        }
     }
 }
 
@@ -183,8 +219,10 @@ fn secret_from_env(variable: &str) -> Option<String> {
 /// Fails if the `--store` flag contains a password. A password in `WARREN_STORE` is allowed, so a value that
 /// equals that variable is accepted.
 fn reject_password_in_store_flag(args: &GatewaySettings) -> Result<(), CliError> {
-    let Some(text) =
-        args.store.as_deref().filter(|text| secret_from_env("WARREN_STORE").as_deref() != Some(text))
+    let Some(text) = args
+        .store
+        .as_deref()
+        .filter(|text| secret_from_env("WARREN_STORE").as_deref() != Some(text))
     else {
         return Ok(());
     };

@@ -82,7 +82,8 @@ impl HotRestart {
     /// Starts to listen for SIGUSR2. In a successor, also receives the predecessor's sockets and its lock on `data_dir`.
     /// `store` describes a gateway's store, which a hot restart must not change.
     pub(super) async fn start(data_dir: PathBuf, store: String) -> anyhow::Result<Self> {
-        let requests = signal(SignalKind::user_defined2()).context("failed to install signal handler")?;
+        let requests =
+            signal(SignalKind::user_defined2()).context("failed to install signal handler")?;
         let status = RestartStatus::default();
         let (takeover, program, stdin) =
             match Takeover::receive(&data_dir, &store, &status.predecessors).await? {
@@ -90,13 +91,25 @@ impl HotRestart {
                 None => (
                     None,
                     old_process::find_program()?,
-                    io::stdin().as_fd().try_clone_to_owned().ok().map(File::from),
+                    io::stdin()
+                        .as_fd()
+                        .try_clone_to_owned()
+                        .ok()
+                        .map(File::from),
                 ),
             };
         if takeover.is_some() {
             status.role.send_replace(Role::Successor);
         }
-        Ok(Self { data_dir, store, program, stdin, requests, status, takeover })
+        Ok(Self {
+            data_dir,
+            store,
+            program,
+            stdin,
+            requests,
+            status,
+            takeover,
+        })
     }
 
     /// Returns this process's generation if it is a successor. It then already has the lock on the data directory.
@@ -109,13 +122,22 @@ impl HotRestart {
     }
 
     pub(super) fn stop_with_stdin(&self, signals: &ShutdownSignals) -> io::Result<()> {
-        signals.stop_with(self.stdin.as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()?);
+        signals.stop_with(
+            self.stdin
+                .as_ref()
+                .ok_or(io::ErrorKind::NotFound)?
+                .try_clone()?,
+        );
         Ok(())
     }
 
     /// In a successor, waits until the predecessor has released the state that only one process may use.
-    pub(super) async fn wait_for_release(&mut self) -> anyhow::Result<Option<(Generation, ReleasedState)>> {
-        let Some(takeover) = &mut self.takeover else { return Ok(None) };
+    pub(super) async fn wait_for_release(
+        &mut self,
+    ) -> anyhow::Result<Option<(Generation, ReleasedState)>> {
+        let Some(takeover) = &mut self.takeover else {
+            return Ok(None);
+        };
         takeover.wait_for_release().await?;
         Ok(Some((takeover.generation, takeover.released)))
     }
@@ -144,15 +166,36 @@ impl HotRestart {
         drain: CancellationToken,
         stop: CancellationToken,
     ) -> AbortOnDropHandle<()> {
-        let Self { data_dir, store, program, stdin, requests, status, takeover } = self;
-        let owner = Owner { data_dir, store, program, stdin, server, status, telemetry, drain, stop };
+        let Self {
+            data_dir,
+            store,
+            program,
+            stdin,
+            requests,
+            status,
+            takeover,
+        } = self;
+        let owner = Owner {
+            data_dir,
+            store,
+            program,
+            stdin,
+            server,
+            status,
+            telemetry,
+            drain,
+            stop,
+        };
         AbortOnDropHandle::new(tokio::spawn(Box::pin(owner.run(requests, takeover))))
     }
 }
 
 impl Default for RestartStatus {
     fn default() -> Self {
-        Self { role: watch::Sender::new(Role::Owner), predecessors: Arc::default() }
+        Self {
+            role: watch::Sender::new(Role::Owner),
+            predecessors: Arc::default(),
+        }
     }
 }
 
@@ -160,11 +203,19 @@ impl RestartStatus {
     /// Waits until this process answers for the agent or gateway.
     pub(crate) async fn wait_until_in_charge(&self) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.role.subscribe().wait_for(|role| *role != Role::Successor).await;
+        let _ = self
+            .role
+            .subscribe()
+            .wait_for(|role| *role != Role::Successor)
+            .await;
     }
 
     pub(crate) async fn wait_until_replaced(&self) {
-        let _ = self.role.subscribe().wait_for(|role| *role == Role::Lingering).await;
+        let _ = self
+            .role
+            .subscribe()
+            .wait_for(|role| *role == Role::Lingering)
+            .await;
     }
 
     /// Returns the generation number and the metrics of each predecessor. They are empty if it does not respond.
@@ -227,7 +278,11 @@ impl Server {
     async fn supervise_sessions(&self, link: UnixStream, of: PredecessorInfo) -> io::Result<()> {
         match self {
             Self::Agent(agent) => agent.supervise_sessions(link).await,
-            Self::Gateway(gateway) => gateway.supervise_sessions(link, of.generation, of.port).await,
+            Self::Gateway(gateway) => {
+                gateway
+                    .supervise_sessions(link, of.generation, of.port)
+                    .await
+            }
         }
     }
 }

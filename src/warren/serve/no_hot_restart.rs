@@ -1,6 +1,9 @@
 //! Replaces `hot_restart.rs` on Windows, where a service cannot hand over to another process.
 
-#![expect(clippy::unused_async, reason = "these have the same signatures as on Unix")]
+#![expect(
+    clippy::unused_async,
+    reason = "these have the same signatures as on Unix"
+)]
 
 use std::{future::pending, io, path::PathBuf};
 
@@ -49,7 +52,9 @@ impl HotRestart {
         Ok(())
     }
 
-    pub(super) async fn wait_for_release(&mut self) -> anyhow::Result<Option<(Generation, ReleasedState)>> {
+    pub(super) async fn wait_for_release(
+        &mut self,
+    ) -> anyhow::Result<Option<(Generation, ReleasedState)>> {
         Ok(None)
     }
 

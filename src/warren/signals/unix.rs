@@ -45,7 +45,11 @@ impl ReloadListener {
     /// Listens for SIGHUP. If it is ignored, it stays so unless `has_reload` is set.
     pub(super) fn listen(has_reload: bool) -> anyhow::Result<Self> {
         let kind = SignalKind::hangup();
-        Ok(Self(if has_reload { Some(register(kind)?) } else { register_unless_ignored(kind)? }))
+        Ok(Self(if has_reload {
+            Some(register(kind)?)
+        } else {
+            register_unless_ignored(kind)?
+        }))
     }
 
     pub(super) async fn next(&mut self) -> Option<()> {
@@ -66,7 +70,11 @@ fn register(kind: SignalKind) -> anyhow::Result<Signal> {
 /// Leaves an ignored signal ignored. Shells start background jobs that way, and so does `nohup`, so that the
 /// terminal's signals do not affect them.
 fn register_unless_ignored(kind: SignalKind) -> anyhow::Result<Option<Signal>> {
-    if is_ignored(kind.as_raw_value()) { Ok(None) } else { register(kind).map(Some) }
+    if is_ignored(kind.as_raw_value()) {
+        Ok(None)
+    } else {
+        register(kind).map(Some)
+    }
 }
 
 /// Returns whether this process ignores a signal. Asking `sigaction` would need unsafe code.
@@ -78,6 +86,8 @@ fn is_ignored(number: i32) -> bool {
     }
     // Without procfs, test it on a child process, which inherits ignored signals.
     let mut child = Command::new("/bin/sh");
-    child.args(["-c", &format!("kill -{number} $$")]).stdin(Stdio::null());
+    child
+        .args(["-c", &format!("kill -{number} $$")])
+        .stdin(Stdio::null());
     child.output().is_ok_and(|output| output.status.success())
 }

@@ -31,8 +31,15 @@ impl LogBufferFilter {
     fn update(&self, change: impl FnOnce(&mut FilterState)) {
         let mut state = self.state.lock();
         change(&mut state);
-        let FilterState { directives, debug_enabled } = &*state;
-        let filter = if *debug_enabled { format!("{directives},debug") } else { directives.clone() };
+        let FilterState {
+            directives,
+            debug_enabled,
+        } = &*state;
+        let filter = if *debug_enabled {
+            format!("{directives},debug")
+        } else {
+            directives.clone()
+        };
         if let Ok(filter) = parse_filter(&filter) {
             (self.reload)(filter);
         }
@@ -48,13 +55,19 @@ pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
     // The caller has already validated the filter.
     let (filter_layer, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
     let reload = Box::new(move |filter| drop(handle.reload(filter)));
-    let state = Mutex::new(FilterState { directives: filter.to_owned(), debug_enabled: false });
+    let state = Mutex::new(FilterState {
+        directives: filter.to_owned(),
+        debug_enabled: false,
+    });
     let control = Arc::new(LogBufferFilter { state, reload });
     let toggle = control.clone();
     buffer.on_verbose_change(move |enabled| {
         tracing::info!(enabled = enabled, "remote debug logging setting changed");
         toggle.update(|state| state.debug_enabled = enabled);
     });
-    let layer = fmt::layer().with_ansi(false).with_writer(move || buffer.clone()).log_internal_errors(false);
+    let layer = fmt::layer()
+        .with_ansi(false)
+        .with_writer(move || buffer.clone())
+        .log_internal_errors(false);
     (layer.with_filter(filter_layer).boxed(), control)
 }

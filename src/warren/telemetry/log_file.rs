@@ -28,7 +28,13 @@ pub(crate) fn redirect_to(path: &Path) -> io::Result<()> {
         Err(error) if warren_identity::owner_only_file::is_disk_unwritable(&error) => return Ok(()),
         Err(error) => return Err(error),
     };
-    if LOG.set(RotatingLog { path: path.to_owned(), file }).is_err() {
+    if LOG
+        .set(RotatingLog {
+            path: path.to_owned(),
+            file,
+        })
+        .is_err()
+    {
         return Err(io::Error::other("the log file is already set"));
     }
     Ok(())
@@ -46,7 +52,8 @@ pub(crate) struct LogFileWriter;
 
 impl Write for LogFileWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        LOG.get().map_or_else(|| io::stderr().write(line), |log| log.write(line))
+        LOG.get()
+            .map_or_else(|| io::stderr().write(line), |log| log.write(line))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -23,7 +23,11 @@ impl LogWriter {
     /// Starts the thread that writes lines to `output`.
     pub(super) fn start(output: impl Write + Send + 'static) -> Self {
         let counter = Arc::new(OnceLock::new());
-        let reporter = DropReporter { output, counter: counter.clone(), reported: 0 };
+        let reporter = DropReporter {
+            output,
+            counter: counter.clone(),
+            reported: 0,
+        };
         let (writer, worker) = NonBlockingBuilder::default()
             .buffered_lines_limit(MAX_QUEUED_LINES)
             .lossy(true)
@@ -31,7 +35,11 @@ impl LogWriter {
             .finish(reporter);
         let dropped = writer.error_counter();
         counter.get_or_init(|| dropped.clone());
-        Self { writer, dropped, _worker: worker }
+        Self {
+            writer,
+            dropped,
+            _worker: worker,
+        }
     }
 
     /// Returns the number of lines dropped so far.
@@ -104,7 +112,11 @@ mod tests {
             lines.writer.write_all(b"a line\n").unwrap();
         }
         // The thread may already have taken one line from the queue.
-        assert!((extra - 1..=extra).contains(&lines.dropped_lines()), "{} lost", lines.dropped_lines());
+        assert!(
+            (extra - 1..=extra).contains(&lines.dropped_lines()),
+            "{} lost",
+            lines.dropped_lines()
+        );
         drop(release_tx);
         let start = Instant::now();
         let mut count = 0;
@@ -112,6 +124,9 @@ mod tests {
             count += written_rx.try_iter().count();
             thread::yield_now();
         }
-        assert!(count >= MAX_QUEUED_LINES, "{count} lines written after unblocking");
+        assert!(
+            count >= MAX_QUEUED_LINES,
+            "{count} lines written after unblocking"
+        );
     }
 }

@@ -113,7 +113,10 @@ pub(crate) fn all() -> impl Iterator<Item = &'static MetricInfo> {
 
 /// Registers the help texts with the recorder.
 pub(crate) fn describe_all() {
-    for MetricInfo { name, kind, help, .. } in all() {
+    for MetricInfo {
+        name, kind, help, ..
+    } in all()
+    {
         match kind {
             MetricKind::Counter => describe_counter!(*name, *help),
             MetricKind::Gauge => describe_gauge!(*name, *help),
@@ -130,7 +133,11 @@ pub(crate) fn record_conditions(conditions: &ConditionSet) {
             ("condition", kind.code()),
             ("severity", kind.severity().into_str()),
         ];
-        gauge!(CONDITION, &labels).set(if conditions.contains(*kind) { 1.0 } else { f64::NAN });
+        gauge!(CONDITION, &labels).set(if conditions.contains(*kind) {
+            1.0
+        } else {
+            f64::NAN
+        });
     }
 }
 
@@ -147,10 +154,16 @@ pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
     let space = DiskSpace::of(data_dir);
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     let values = [
-        (RESIDENT_BYTES, usage.resident_bytes.map(|bytes| bytes as f64)),
+        (
+            RESIDENT_BYTES,
+            usage.resident_bytes.map(|bytes| bytes as f64),
+        ),
         (OPEN_FDS, usage.open_fds.map(|fds| fds as f64)),
         (START_TIME_SECONDS, usage.started_s),
-        (DATA_AVAILABLE_BYTES, space.map(|space| space.available_bytes as f64)),
+        (
+            DATA_AVAILABLE_BYTES,
+            space.map(|space| space.available_bytes as f64),
+        ),
         (DATA_SIZE_BYTES, space.map(|space| space.size_bytes as f64)),
     ];
     for (name, value) in values {
@@ -162,8 +175,10 @@ pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
 }
 
 fn render_cpu_metric(seconds: f64) -> String {
-    let help =
-        CATALOG.iter().find(|metric| metric.name == CPU_SECONDS_TOTAL).map_or("", |metric| metric.help);
+    let help = CATALOG
+        .iter()
+        .find(|metric| metric.name == CPU_SECONDS_TOTAL)
+        .map_or("", |metric| metric.help);
     format!(
         "# HELP {CPU_SECONDS_TOTAL} {help}\n# TYPE {CPU_SECONDS_TOTAL} counter\n{CPU_SECONDS_TOTAL} {seconds:.2}\n\n"
     )
@@ -192,12 +207,23 @@ mod tests {
         for metric in all() {
             assert!(seen.insert(metric.name), "{} is listed twice", metric.name);
             assert!(
-                ["warren_", "process_"].iter().any(|prefix| metric.name.starts_with(prefix)),
+                ["warren_", "process_"]
+                    .iter()
+                    .any(|prefix| metric.name.starts_with(prefix)),
                 "{}",
                 metric.name
             );
-            assert!(metric.help.ends_with('.') && metric.help.len() > 10, "{}: {}", metric.name, metric.help);
-            assert!(metric.kind != MetricKind::Counter || metric.name.ends_with("_total"), "{}", metric.name);
+            assert!(
+                metric.help.ends_with('.') && metric.help.len() > 10,
+                "{}: {}",
+                metric.name,
+                metric.help
+            );
+            assert!(
+                metric.kind != MetricKind::Counter || metric.name.ends_with("_total"),
+                "{}",
+                metric.name
+            );
         }
     }
 }

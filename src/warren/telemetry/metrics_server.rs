@@ -22,7 +22,9 @@ use tokio::{
 };
 use warren_core::{net::trusted_proxies::TrustedProxies, status::ConditionSet};
 use warren_gateway::skip_proxy_header;
-use warren_net::{drain::ReadinessProbes, listen::accept_with_retry, listener::Listener, preauth_pool::Pool};
+use warren_net::{
+    drain::ReadinessProbes, listen::accept_with_retry, listener::Listener, preauth_pool::Pool,
+};
 
 use crate::{
     exit::{CliError, Exit},
@@ -55,12 +57,23 @@ pub(crate) struct MetricsServer {
 
 impl MetricsServer {
     pub(crate) fn bind(address: SocketAddr) -> Result<Self, CliError> {
-        let bind_error =
-            || CliError::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
+        let bind_error = || {
+            CliError::new(
+                Exit::Failed,
+                format!("failed to listen on metrics address {address}"),
+            )
+        };
         let listener = Listener::bind("metrics", address, |_| Ok(()))
             .map_err(|error| bind_error().with_source(error))?;
-        let address = listener.local_addr().map_err(|error| bind_error().with_source(error))?;
-        Ok(Self { listener, address, trusted_proxies: None, restart: RestartStatus::default() })
+        let address = listener
+            .local_addr()
+            .map_err(|error| bind_error().with_source(error))?;
+        Ok(Self {
+            listener,
+            address,
+            trusted_proxies: None,
+            restart: RestartStatus::default(),
+        })
     }
 
     /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
@@ -72,9 +85,19 @@ impl MetricsServer {
     ) -> MetricsServerGuard {
         let pages = site.map(status_page::router).unwrap_or_default();
         let readiness_probes = ReadinessProbes::default();
-        let Self { listener, trusted_proxies, restart, .. } = self;
-        let router =
-            router(telemetry.clone(), conditions, readiness_probes.clone(), restart.clone()).merge(pages);
+        let Self {
+            listener,
+            trusted_proxies,
+            restart,
+            ..
+        } = self;
+        let router = router(
+            telemetry.clone(),
+            conditions,
+            readiness_probes.clone(),
+            restart.clone(),
+        )
+        .merge(pages);
         let accept_task = tokio::spawn(async move {
             restart.wait_until_in_charge().await;
             tokio::select! {
@@ -88,7 +111,10 @@ impl MetricsServer {
                 telemetry.aggregate_histograms();
             }
         });
-        MetricsServerGuard { tasks: [accept_task, upkeep_task], readiness_probes }
+        MetricsServerGuard {
+            tasks: [accept_task, upkeep_task],
+            readiness_probes,
+        }
     }
 }
 
@@ -114,8 +140,14 @@ fn router(
 ) -> Router {
     Router::new()
         .route("/livez", get(async || "alive\n"))
-        .route("/readyz", get(readyz).with_state((conditions.clone(), probes)))
-        .route("/metrics", get(metrics).with_state((telemetry, conditions, restart)))
+        .route(
+            "/readyz",
+            get(readyz).with_state((conditions.clone(), probes)),
+        )
+        .route(
+            "/metrics",
+            get(metrics).with_state((telemetry, conditions, restart)),
+        )
 }
 
 async fn readyz(
@@ -123,14 +155,21 @@ async fn readyz(
 ) -> impl IntoResponse {
     let conditions = conditions.borrow().without_symptoms();
     if !conditions.is_ready() {
-        return (StatusCode::SERVICE_UNAVAILABLE, conditions.to_readiness_text());
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            conditions.to_readiness_text(),
+        );
     }
     probes.record_success();
     (StatusCode::OK, conditions.to_readiness_text())
 }
 
 async fn metrics(
-    State((telemetry, conditions, restart)): State<(Telemetry, watch::Receiver<ConditionSet>, RestartStatus)>,
+    State((telemetry, conditions, restart)): State<(
+        Telemetry,
+        watch::Receiver<ConditionSet>,
+        RestartStatus,
+    )>,
 ) -> impl IntoResponse {
     metrics_catalog::record_conditions(&conditions.borrow().without_symptoms());
     let predecessors = restart.fetch_predecessor_metrics().await;
@@ -172,8 +211,12 @@ async fn accept_loop(
 
 async fn serve_connection(stream: TcpStream, router: Router, restart: &RestartStatus) {
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
-    let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_READ_TIMEOUT);
+    let connection =
+        server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     let serving = async {
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
@@ -214,7 +257,9 @@ mod tests {
         for _ in 0..MAX_CONNECTIONS + 10 {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
-        let response = timeout(MAX_CONNECTION_AGE / 5, http_get(address, "/livez")).await.unwrap();
+        let response = timeout(MAX_CONNECTION_AGE / 5, http_get(address, "/livez"))
+            .await
+            .unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
 
@@ -222,20 +267,37 @@ mod tests {
     async fn readyz_reports_not_ready_reasons() {
         let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = server.address;
-        let (sender, readiness) =
-            watch::channel(ConditionSet::from_iter([Condition::new(ConditionKind::NoTunnel, "")]));
+        let (sender, readiness) = watch::channel(ConditionSet::from_iter([Condition::new(
+            ConditionKind::NoTunnel,
+            "",
+        )]));
         let guard = server.serve(Telemetry::detached(), readiness, None);
         let response = http_get(address, "/readyz").await;
         assert!(
             response.starts_with("HTTP/1.1 503") && response.contains("not ready: no tunnel"),
             "{response}"
         );
-        assert!(http_get(address, "/livez").await.starts_with("HTTP/1.1 200"));
+        assert!(
+            http_get(address, "/livez")
+                .await
+                .starts_with("HTTP/1.1 200")
+        );
         sender.send_replace(ConditionSet::default());
-        assert!(http_get(address, "/readyz").await.starts_with("HTTP/1.1 200"));
+        assert!(
+            http_get(address, "/readyz")
+                .await
+                .starts_with("HTTP/1.1 200")
+        );
         let response = http_get(address, "/metrics").await;
-        assert!(response.starts_with("HTTP/1.1 200") && response.contains("version=0.0.4"), "{response}");
-        assert!(http_get(address, "/other").await.starts_with("HTTP/1.1 404"));
+        assert!(
+            response.starts_with("HTTP/1.1 200") && response.contains("version=0.0.4"),
+            "{response}"
+        );
+        assert!(
+            http_get(address, "/other")
+                .await
+                .starts_with("HTTP/1.1 404")
+        );
         drop(guard);
     }
 }

@@ -59,10 +59,17 @@ impl ExportResult {
 /// Creates the tracer and its span exporter, which the caller must start. If no collector is configured,
 /// there is no exporter and the tracer records nothing.
 pub(crate) fn init(otlp: &OtlpConfig) -> Result<(Tracer, Option<SpanExporter>), CliError> {
-    let Some(collector) = &otlp.endpoint else { return Ok((Tracer::default(), None)) };
+    let Some(collector) = &otlp.endpoint else {
+        return Ok((Tracer::default(), None));
+    };
     let (sender, queue) = mpsc::channel(MAX_QUEUED_SPANS);
-    let tracer =
-        Tracer::new(otlp.sample_ratio, SpanQueue { sender, dropped: ExportResult::Dropped.counter() });
+    let tracer = Tracer::new(
+        otlp.sample_ratio,
+        SpanQueue {
+            sender,
+            dropped: ExportResult::Dropped.counter(),
+        },
+    );
     let client = CollectorClient::new(collector, otlp)?;
     // Initialize every counter, because `rate()` misses the first increment of a new series.
     for result in ExportResult::ALL {
@@ -102,8 +109,11 @@ impl SpanExporter {
     /// Starts exporting in the background, until the returned handle is shut down or dropped.
     pub(crate) fn start(self, resource: OtlpResource) -> ExporterHandle {
         let closing = CancellationToken::new();
-        let task =
-            tokio::spawn(export_loop(self.queue, self.client.with_resource(resource), closing.clone()));
+        let task = tokio::spawn(export_loop(
+            self.queue,
+            self.client.with_resource(resource),
+            closing.clone(),
+        ));
         ExporterHandle { closing, task }
     }
 }

@@ -39,8 +39,14 @@ pub(crate) fn router(site: StatusSource) -> Router {
         .route("/languages.js", asset_route("languages.js"))
         .route("/style.css", asset_route("style.css"))
         .route("/icon.svg", asset_route("icon.svg"))
-        .route("/group", get(async |Extension(agent): Extension<StatusReader>| Json(agent.group_status())))
-        .route("/config", get(async |Extension(agent): Extension<StatusReader>| Json(agent.config_status())))
+        .route(
+            "/group",
+            get(async |Extension(agent): Extension<StatusReader>| Json(agent.group_status())),
+        )
+        .route(
+            "/config",
+            get(async |Extension(agent): Extension<StatusReader>| Json(agent.config_status())),
+        )
         .layer(from_fn_with_state(site, check_access))
 }
 
@@ -53,10 +59,17 @@ async fn check_access(
     let Some(reader) = site.get().cloned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n").into_response();
     };
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
     if let Some(reason) = denial_reason(reader.page_access(), peer.ip(), host.unwrap_or_default()) {
         let is_off = matches!(reader.page_access(), StatusPageAccess::Off);
-        let status = if is_off { StatusCode::NOT_FOUND } else { StatusCode::FORBIDDEN };
+        let status = if is_off {
+            StatusCode::NOT_FOUND
+        } else {
+            StatusCode::FORBIDDEN
+        };
         return (status, reason).into_response();
     }
     request.extensions_mut().insert(reader);
@@ -87,7 +100,9 @@ fn denial_reason(page: StatusPageAccess, peer: IpAddr, host: &str) -> Option<&'s
 fn is_loopback_host(host: &str) -> bool {
     host_name(host).is_some_and(|name| {
         name.eq_ignore_ascii_case("localhost")
-            || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+            || name
+                .parse()
+                .is_ok_and(|address: IpAddr| address.is_loopback())
     })
 }
 
@@ -119,9 +134,17 @@ mod tests {
             assert!(is_allowed(StatusPageAccess::Public, remote, host), "{host}");
             assert!(!is_allowed(StatusPageAccess::Local, local, host), "{host}");
         }
-        for host in ["evil.example.com", "127.0.0.1.evil.example.com:9100", "", "a b"] {
+        for host in [
+            "evil.example.com",
+            "127.0.0.1.evil.example.com:9100",
+            "",
+            "a b",
+        ] {
             assert!(!is_allowed(StatusPageAccess::Local, local, host), "{host}");
-            assert!(!is_allowed(StatusPageAccess::Public, remote, host), "{host}");
+            assert!(
+                !is_allowed(StatusPageAccess::Public, remote, host),
+                "{host}"
+            );
         }
     }
 }

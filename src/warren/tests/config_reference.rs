@@ -38,23 +38,33 @@ fn reference_matches_the_declarations() {
         + &table_rows("", &ReloadableConfig::keys(), " Yes |");
     check_tables(
         "docs/reference/configuration.md",
-        &[("keys of warren gateway", gateway), ("keys of warren agent", agent)],
+        &[
+            ("keys of warren gateway", gateway),
+            ("keys of warren agent", agent),
+        ],
     );
 }
 
 #[test]
 fn helm_schemas_match_the_declarations() {
-    let agent_keys = AgentConfig::keys().into_iter().chain(ReloadableConfig::keys()).collect();
-    for (chart, keys, refused) in
-        [("gateway", GatewayConfig::keys(), GATEWAY_CHART_KEYS), ("agent", agent_keys, AGENT_CHART_KEYS)]
-    {
+    let agent_keys = AgentConfig::keys()
+        .into_iter()
+        .chain(ReloadableConfig::keys())
+        .collect();
+    for (chart, keys, refused) in [
+        ("gateway", GatewayConfig::keys(), GATEWAY_CHART_KEYS),
+        ("agent", agent_keys, AGENT_CHART_KEYS),
+    ] {
         let refused: Vec<_> = refused.split_whitespace().collect();
         let schema = format_schema(&section_schema("", &keys, &refused), "    ");
         let file = format!("helm/warren-{chart}/values.schema.json");
         let text = fs::read_to_string(repo_root().join(&file)).unwrap();
         let (before, rest) = text.split_once("\n    \"config\": ").unwrap();
         let (_, after) = rest.split_once("\n    },\n").unwrap();
-        check_file(&file, &format!("{before}\n    \"config\": {schema},\n{after}"));
+        check_file(
+            &file,
+            &format!("{before}\n    \"config\": {schema},\n{after}"),
+        );
     }
 }
 
@@ -66,13 +76,20 @@ fn dumps_of_the_examples_keep_every_key_and_round_trip() {
         let dump = |text: &str| {
             fs::write(&file, text).unwrap();
             match kind {
-                "gateway" => GatewayConfig::load(Some(&file), &Default::default()).unwrap().dump(),
-                _ => AgentConfig::load(Some(&file), Default::default()).unwrap().dump(),
+                "gateway" => GatewayConfig::load(Some(&file), &Default::default())
+                    .unwrap()
+                    .dump(),
+                _ => AgentConfig::load(Some(&file), Default::default())
+                    .unwrap()
+                    .dump(),
             }
         };
         let example = with_real_files(example_config(kind), dir.path());
         let dumped = dump(&example);
-        assert_has_keys(&parse_yaml(kind, &dumped).unwrap(), &parse_yaml(kind, &example).unwrap());
+        assert_has_keys(
+            &parse_yaml(kind, &dumped).unwrap(),
+            &parse_yaml(kind, &example).unwrap(),
+        );
         assert_eq!(dump(&dumped), dumped);
     }
 }
@@ -91,21 +108,38 @@ fn every_misspelled_key_is_reported_with_its_line_and_the_right_key() {
     let mut checked = 0;
     for (kind, text) in examples {
         let text = with_real_files(text, dir.path());
-        for (end, _) in text.match_indices(':').filter(|(end, _)| text[end + 1..].starts_with([' ', '\n'])) {
+        for (end, _) in text
+            .match_indices(':')
+            .filter(|(end, _)| text[end + 1..].starts_with([' ', '\n']))
+        {
             let key = text[..end].rsplit([' ', '\n', '{']).next().unwrap();
             if names.contains(&key) {
                 continue;
             }
-            let error = load_error(kind, &format!("{}q{}", &text[..end], &text[end..]), dir.path());
-            let problem = error.problems.iter().find(|problem| problem.path.ends_with(&format!("{key}q")));
+            let error = load_error(
+                kind,
+                &format!("{}q{}", &text[..end], &text[end..]),
+                dir.path(),
+            );
+            let problem = error
+                .problems
+                .iter()
+                .find(|problem| problem.path.ends_with(&format!("{key}q")));
             let problem = problem.unwrap_or_else(|| panic!("{key}: {error}"));
             let line = text[..end].matches('\n').count() + 1;
             assert_eq!(
                 problem.location,
-                ProblemLocation::Line { file: error.origin.clone(), line },
+                ProblemLocation::Line {
+                    file: error.origin.clone(),
+                    line
+                },
                 "{error}"
             );
-            assert_eq!(problem.message, format!("unknown key, did you mean `{key}`?"), "{error}");
+            assert_eq!(
+                problem.message,
+                format!("unknown key, did you mean `{key}`?"),
+                "{error}"
+            );
             checked += 1;
         }
     }
@@ -127,19 +161,41 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
         account=service_account_dir show_log=remote_logs";
     for (kind, pairs) in [("gateway", gateway), ("agent", agent)] {
         let text = with_real_files(example_config(kind), dir.path());
-        for (wrong, right) in pairs.split_whitespace().map(|pair| pair.split_once('=').unwrap()) {
-            let line = text.lines().position(|line| line.contains(&format!("{right}:"))).unwrap() + 1;
-            let error =
-                load_error(kind, &text.replacen(&format!("{right}:"), &format!("{wrong}:"), 1), dir.path());
-            let problem = error.problems.iter().find(|problem| problem.message.starts_with("unknown key"));
+        for (wrong, right) in pairs
+            .split_whitespace()
+            .map(|pair| pair.split_once('=').unwrap())
+        {
+            let line = text
+                .lines()
+                .position(|line| line.contains(&format!("{right}:")))
+                .unwrap()
+                + 1;
+            let error = load_error(
+                kind,
+                &text.replacen(&format!("{right}:"), &format!("{wrong}:"), 1),
+                dir.path(),
+            );
+            let problem = error
+                .problems
+                .iter()
+                .find(|problem| problem.message.starts_with("unknown key"));
             let problem = problem.unwrap_or_else(|| panic!("{wrong}: {error}"));
             assert_eq!(
                 problem.location,
-                ProblemLocation::Line { file: error.origin.clone(), line },
+                ProblemLocation::Line {
+                    file: error.origin.clone(),
+                    line
+                },
                 "{error}"
             );
-            assert!(problem.path.ends_with(wrong) && problem.message.contains(right), "{error}");
-            assert!(problem.message.contains('`'), "no key is suggested: {error}");
+            assert!(
+                problem.path.ends_with(wrong) && problem.message.contains(right),
+                "{error}"
+            );
+            assert!(
+                problem.message.contains('`'),
+                "no key is suggested: {error}"
+            );
         }
     }
 }
@@ -162,7 +218,8 @@ fn load_error(kind: &str, text: &str, dir: &Path) -> ConfigError {
 fn with_real_files(example: String, dir: &Path) -> String {
     let ca = dir.join("ca.pem");
     let secret = dir.join("secret");
-    let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
+    let authority =
+        warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     fs::write(&ca, authority.bundle_pem()).unwrap();
     fs::write(&secret, "secret").unwrap();
     let files = [
@@ -175,7 +232,11 @@ fn with_real_files(example: String, dir: &Path) -> String {
     let key = dir.join("site.key");
     fs::write(&key, &*warren_identity::SiteKey::generate()).unwrap();
     fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    let secrets = [("proxy.password", &secret), ("collector.token", &secret), ("site.key", &key)];
+    let secrets = [
+        ("proxy.password", &secret),
+        ("collector.token", &secret),
+        ("site.key", &key),
+    ];
     let files = files.into_iter().chain(secrets);
     files.fold(example, |text, (name, path)| {
         text.replace(&format!("/etc/warren/{name}"), &path.display().to_string())
@@ -195,7 +256,13 @@ fn reference_page() -> String {
 
 fn example_config(server: &str) -> String {
     let block = section_text(&reference_page(), &format!("file of warren {server}"));
-    block.trim().strip_prefix("```yaml").unwrap().strip_suffix("```").unwrap().to_owned()
+    block
+        .trim()
+        .strip_prefix("```yaml")
+        .unwrap()
+        .strip_suffix("```")
+        .unwrap()
+        .to_owned()
 }
 
 /// Returns a row for each key that has a description, followed by the rows of the keys nested in it.
@@ -235,14 +302,21 @@ fn describe(key: &Key) -> (String, String) {
         .range
         .as_ref()
         .map(|[min, max]| format!(" Range: {} to {}.", format_value(min), format_value(max)));
-    (default, format!("{}{}", description.trim(), range.unwrap_or_default()))
+    (
+        default,
+        format!("{}{}", description.trim(), range.unwrap_or_default()),
+    )
 }
 
 fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "None".to_owned(),
         Value::String(text) => format!("`{text}`"),
-        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(", "),
+        Value::Array(items) => items
+            .iter()
+            .map(format_value)
+            .collect::<Vec<_>>()
+            .join(", "),
         other => format!("`{other}`"),
     }
 }
@@ -285,8 +359,11 @@ fn value_schema(path: &str, shape: Shape, refused: &[&str]) -> Value {
         Shape::Integer => json!({"type": "integer"}),
         Shape::Duration => json!({"type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$"}),
         Shape::List(item) => {
-            let types =
-                if matches!(*item, Shape::Text) { json!(["array", "string"]) } else { json!("array") };
+            let types = if matches!(*item, Shape::Text) {
+                json!(["array", "string"])
+            } else {
+                json!("array")
+            };
             json!({"type": types, "items": value_schema(path, *item, refused)})
         }
         Shape::Map(value) => {
@@ -306,7 +383,9 @@ fn refine_schema(path: &str, schema: Value) -> Value {
         "secrets.min_tls" => json!({"enum": ["none", "require", "verify"]}),
         "status_page" => json!({"enum": ["off", "local", "public"]}),
         "threads" => json!({"type": "integer", "minimum": 1, "maximum": MAX_THREADS}),
-        "ingress.allowed_ports" => json!({"type": "array", "items": {"type": ["integer", "string"]}}),
+        "ingress.allowed_ports" => {
+            json!({"type": "array", "items": {"type": ["integer", "string"]}})
+        }
         "egress.allow" | "egress.peers" => {
             json!({"type": "array", "minItems": 1, "items": {"type": "string"}})
         }
@@ -323,8 +402,13 @@ fn refine_schema(path: &str, schema: Value) -> Value {
 /// Formats a schema with one line for each key.
 fn format_schema(schema: &Value, indent: &str) -> String {
     match schema.as_object() {
-        Some(members) if schema.to_string().contains("\"properties\"") => format_members(members, indent),
-        _ => schema.to_string().replace("\":", "\": ").replace(",\"", ", \""),
+        Some(members) if schema.to_string().contains("\"properties\"") => {
+            format_members(members, indent)
+        }
+        _ => schema
+            .to_string()
+            .replace("\":", "\": ")
+            .replace(",\"", ", \""),
     }
 }
 

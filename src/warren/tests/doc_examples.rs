@@ -28,16 +28,27 @@ fn documented_commands_parse() {
 #[test]
 fn relative_links_resolve() {
     for (page, text) in doc_pages() {
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link) {
+        for link in text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split_once(')'))
+            .map(|(link, _)| link)
+        {
             if link.starts_with("https://") {
                 continue;
             }
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.with_file_name("").join(file) };
+            let target = if file.is_empty() {
+                page.clone()
+            } else {
+                page.with_file_name("").join(file)
+            };
             assert!(target.exists(), "{}: no `{link}`", page.display());
             if !section.is_empty() {
-                let found =
-                    fs::read_to_string(&target).unwrap().lines().any(|line| heading_anchor(line) == section);
+                let found = fs::read_to_string(&target)
+                    .unwrap()
+                    .lines()
+                    .any(|line| heading_anchor(line) == section);
                 assert!(found, "{}: no section `{link}`", page.display());
             }
         }
@@ -58,14 +69,29 @@ fn doc_pages() -> Vec<(PathBuf, String)> {
         "helm/warren-gateway/README.md",
         "helm/warren-agent/README.md",
     ];
-    let pages = named.into_iter().map(|page| root.join(page)).chain(markdown_files(&root.join("docs")));
-    pages.map(|page| (page.clone(), fs::read_to_string(page).unwrap())).collect()
+    let pages = named
+        .into_iter()
+        .map(|page| root.join(page))
+        .chain(markdown_files(&root.join("docs")));
+    pages
+        .map(|page| (page.clone(), fs::read_to_string(page).unwrap()))
+        .collect()
 }
 
 fn markdown_files(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let files = entries.flat_map(|path| if path.is_dir() { markdown_files(&path) } else { vec![path] });
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
+    let entries = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let files = entries.flat_map(|path| {
+        if path.is_dir() {
+            markdown_files(&path)
+        } else {
+            vec![path]
+        }
+    });
+    files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        .collect()
 }
 
 /// Returns the `warren` commands in a page's code blocks, without leading variable assignments.
@@ -82,7 +108,9 @@ fn extract_commands(text: &str) -> Vec<String> {
         {
             // A quoted value may contain spaces.
             rest = match word.split_once("='") {
-                Some(_) if !word.ends_with('\'') => after.split_once("' ").map_or("", |(_, after)| after),
+                Some(_) if !word.ends_with('\'') => {
+                    after.split_once("' ").map_or("", |(_, after)| after)
+                }
                 _ => after.trim_start(),
             };
         }
@@ -90,20 +118,28 @@ fn extract_commands(text: &str) -> Vec<String> {
         rest.split(" > ").next().unwrap_or_default().to_owned()
     });
     // The Python examples assign to a variable with the same name.
-    bare.filter(|line| line.starts_with("warren ") && !line.starts_with("warren = ")).collect()
+    bare.filter(|line| line.starts_with("warren ") && !line.starts_with("warren = "))
+        .collect()
 }
 
 /// Splits a command line into words. This only approximates shell quoting.
 fn split_words(line: &str) -> Vec<String> {
     let word = regex_lite::Regex::new(r#"(?:'[^']*'|"[^"]*"|\S)+"#).unwrap();
-    word.find_iter(line).map(|word| word.as_str().trim_matches(['\'', '"']).to_owned()).collect()
+    word.find_iter(line)
+        .map(|word| word.as_str().trim_matches(['\'', '"']).to_owned())
+        .collect()
 }
 
 /// Returns the link anchor of a Markdown heading, or an empty string for other lines.
 fn heading_anchor(line: &str) -> String {
-    let Some(title) = line.strip_prefix('#').map(|rest| rest.trim_start_matches('#').trim()) else {
+    let Some(title) = line
+        .strip_prefix('#')
+        .map(|rest| rest.trim_start_matches('#').trim())
+    else {
         return String::new();
     };
     let kept = title.to_lowercase().replace(' ', "-");
-    kept.chars().filter(|c| c.is_alphanumeric() || *c == '-').collect()
+    kept.chars()
+        .filter(|c| c.is_alphanumeric() || *c == '-')
+        .collect()
 }

@@ -16,8 +16,8 @@ fn dashboards_and_rules_match_metric_catalog() {
     let mut seen = BTreeSet::new();
     for (location, expr) in expressions() {
         for (name, labels) in extract_series(&expr) {
-            let metric =
-                find_metric(&name).unwrap_or_else(|| panic!("{location}: no metric `{name}` in {expr}"));
+            let metric = find_metric(&name)
+                .unwrap_or_else(|| panic!("{location}: no metric `{name}` in {expr}"));
             for label in labels {
                 let bucket = label == "le" && name.ends_with("_bucket");
                 assert!(
@@ -29,9 +29,14 @@ fn dashboards_and_rules_match_metric_catalog() {
         }
     }
     // Every metric is used somewhere, so that no user has to write a query for it.
-    let unseen: Vec<_> =
-        metrics_catalog::all().map(|metric| metric.name).filter(|name| !seen.contains(name)).collect();
-    assert!(unseen.is_empty(), "on no dashboard and in no rule: {unseen:?}");
+    let unseen: Vec<_> = metrics_catalog::all()
+        .map(|metric| metric.name)
+        .filter(|name| !seen.contains(name))
+        .collect();
+    assert!(
+        unseen.is_empty(),
+        "on no dashboard and in no rule: {unseen:?}"
+    );
 }
 
 #[test]
@@ -44,7 +49,12 @@ fn panels_have_description_and_matching_unit() {
             }
             panels += 1;
             let location = format!("{}: {}", path.display(), panel["title"]);
-            assert!(panel["description"].as_str().is_some_and(|text| text.ends_with('.')), "{location}");
+            assert!(
+                panel["description"]
+                    .as_str()
+                    .is_some_and(|text| text.ends_with('.')),
+                "{location}"
+            );
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap();
             // Grafana's `clocks` also takes seconds, and shows them as 01m:10s.
             let unit = if unit == "clocks" { "s" } else { unit };
@@ -68,18 +78,25 @@ fn alerts_have_runbook_and_test() {
     }
     let mut alerts = BTreeSet::new();
     for rule in rules() {
-        let Some(name) = rule["alert"].as_str() else { continue };
+        let Some(name) = rule["alert"].as_str() else {
+            continue;
+        };
         alerts.insert(name.to_owned());
         for text in ["summary", "description", "runbook"] {
             assert!(
-                rule["annotations"][text].as_str().is_some_and(|text| !text.is_empty()),
+                rule["annotations"][text]
+                    .as_str()
+                    .is_some_and(|text| !text.is_empty()),
                 "{name}: {text}"
             );
         }
         let link = format!("docs/reference/alerts.md#{}", name.to_lowercase());
         assert_eq!(rule["annotations"]["docs"], link.as_str(), "{name}");
         let severity = rule["labels"]["severity"].as_str().unwrap();
-        assert!(["critical", "warning", "info"].contains(&severity), "{name}: {severity}");
+        assert!(
+            ["critical", "warning", "info"].contains(&severity),
+            "{name}: {severity}"
+        );
         assert!(
             tested.contains(&format!("alertname=\"{name}\"")),
             "no test in grafana/alerts/tests fires {name}"
@@ -87,15 +104,23 @@ fn alerts_have_runbook_and_test() {
     }
     let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
     let explained: BTreeSet<_> = headings.map(str::to_owned).collect();
-    assert_eq!(alerts, explained, "the rules and the sections of docs/reference/alerts.md");
+    assert_eq!(
+        alerts, explained,
+        "the rules and the sections of docs/reference/alerts.md"
+    );
 }
 
 #[test]
 fn series_are_extracted_from_promql() {
-    let expr =
-        "sum by (group, le) (rate(warren_x_seconds_bucket{group=~\"$g\", result!=\"a,b\"}[5m])) / warren_y";
+    let expr = "sum by (group, le) (rate(warren_x_seconds_bucket{group=~\"$g\", result!=\"a,b\"}[5m])) / warren_y";
     let found = extract_series(expr);
-    assert_eq!(found[0], ("warren_x_seconds_bucket".to_owned(), vec!["group".into(), "result".into()]));
+    assert_eq!(
+        found[0],
+        (
+            "warren_x_seconds_bucket".to_owned(),
+            vec!["group".into(), "result".into()]
+        )
+    );
     assert_eq!(found[1], ("warren_y".to_owned(), vec![]));
     assert_eq!(found.len(), 2);
 }
@@ -122,13 +147,24 @@ fn extract_series(expr: &str) -> Vec<(String, Vec<String>)> {
     while let Some(start) = rest.find(is_word) {
         let word = rest[start..].split(|c| !is_word(c)).next().unwrap();
         rest = &rest[start + word.len()..];
-        if !["warren_", "process_"].iter().any(|prefix| word.starts_with(prefix)) {
+        if !["warren_", "process_"]
+            .iter()
+            .any(|prefix| word.starts_with(prefix))
+        {
             continue;
         }
-        let selector = rest.strip_prefix('{').and_then(|inside| inside.split_once('}'));
-        let labels =
-            selector.map(|(inside, _)| inside.split(',').filter_map(|one| one.split(['=', '!']).next()));
-        let labels = labels.into_iter().flatten().map(|label| label.trim().to_owned());
+        let selector = rest
+            .strip_prefix('{')
+            .and_then(|inside| inside.split_once('}'));
+        let labels = selector.map(|(inside, _)| {
+            inside
+                .split(',')
+                .filter_map(|one| one.split(['=', '!']).next())
+        });
+        let labels = labels
+            .into_iter()
+            .flatten()
+            .map(|label| label.trim().to_owned());
         found.push((word.to_owned(), labels.collect()));
     }
     found
@@ -169,8 +205,13 @@ fn expressions() -> Vec<(String, String)> {
         }
     }
     for rule in rules() {
-        let name = [&rule["alert"], &rule["record"]].into_iter().find_map(Value::as_str);
-        all.push((name.unwrap().to_owned(), rule["expr"].as_str().unwrap().to_owned()));
+        let name = [&rule["alert"], &rule["record"]]
+            .into_iter()
+            .find_map(Value::as_str);
+        all.push((
+            name.unwrap().to_owned(),
+            rule["expr"].as_str().unwrap().to_owned(),
+        ));
     }
     assert!(all.len() > 100, "only {} expressions were found", all.len());
     all
@@ -196,9 +237,12 @@ fn rules() -> Vec<Value> {
 }
 
 fn files_with_extension(dir: &str, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(repo_root().join(dir)).unwrap().map(|entry| entry.unwrap().path());
-    let mut files: Vec<_> =
-        entries.filter(|path| path.extension().is_some_and(|found| found == extension)).collect();
+    let entries = fs::read_dir(repo_root().join(dir))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut files: Vec<_> = entries
+        .filter(|path| path.extension().is_some_and(|found| found == extension))
+        .collect();
     files.sort();
     assert!(!files.is_empty(), "no {extension} in {dir}");
     files

@@ -18,14 +18,20 @@ fn cli_reference_matches_the_code() {
     let gateway = root.find_subcommand("gateway").unwrap();
     let agent = root.find_subcommand("agent").unwrap();
     let install = agent.find_subcommand("install").unwrap();
-    let commands = format!("| Command | Description |\n|---|---|\n{}", command_rows(&root, "warren"));
+    let commands = format!(
+        "| Command | Description |\n|---|---|\n{}",
+        command_rows(&root, "warren")
+    );
     check_tables(
         "docs/reference/cli.md",
         &[
             ("commands", commands),
             ("flags of warren gateway", flag_table(gateway, None)),
             ("flags of warren agent", flag_table(agent, None)),
-            ("flags of warren agent install", flag_table(install, Some(agent))),
+            (
+                "flags of warren agent install",
+                flag_table(install, Some(agent)),
+            ),
         ],
     );
 }
@@ -37,8 +43,12 @@ fn metrics_reference_matches_the_code() {
 
 #[test]
 fn conditions_reference_matches_the_code() {
-    let scopes =
-        [ConditionScope::Agent, ConditionScope::Group, ConditionScope::Resource, ConditionScope::Gateway];
+    let scopes = [
+        ConditionScope::Agent,
+        ConditionScope::Group,
+        ConditionScope::Resource,
+        ConditionScope::Gateway,
+    ];
     check_tables(
         "docs/reference/conditions.md",
         &scopes.map(|scope| (scope.into_str(), condition_table(scope))),
@@ -46,11 +56,20 @@ fn conditions_reference_matches_the_code() {
 }
 
 fn condition_table(scope: ConditionScope) -> String {
-    let mut table = String::from("| Code | Severity | Meaning | Fix | Command |\n|---|---|---|---|---|\n");
-    for kind in ConditionKind::ALL.iter().filter(|kind| kind.scope() == scope) {
-        let command = kind.command().map(|command| format!("`{command}`")).unwrap_or_default();
-        let command =
-            command.replace("{group}", "GROUP").replace("{agent}", "ID").replace("{resource}", "RESOURCE");
+    let mut table =
+        String::from("| Code | Severity | Meaning | Fix | Command |\n|---|---|---|---|---|\n");
+    for kind in ConditionKind::ALL
+        .iter()
+        .filter(|kind| kind.scope() == scope)
+    {
+        let command = kind
+            .command()
+            .map(|command| format!("`{command}`"))
+            .unwrap_or_default();
+        let command = command
+            .replace("{group}", "GROUP")
+            .replace("{agent}", "ID")
+            .replace("{resource}", "RESOURCE");
         let code = kind.code();
         let severity = kind.severity().into_str();
         table.push_str(&format!(
@@ -88,9 +107,16 @@ pub(super) fn check_file(file: &str, expected: &str) {
 /// `parent`.
 fn command_rows(parent: &Command, prefix: &str) -> String {
     let mut rows = String::new();
-    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+    for command in parent
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
         let name = format!("{prefix} {}", command.get_name());
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default().replace('|', "\\|");
+        let about = command
+            .get_about()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+            .replace('|', "\\|");
         rows.push_str(&format!("| `{name}` | {about} |\n"));
         rows.push_str(&command_rows(command, &name));
     }
@@ -110,7 +136,10 @@ pub(super) fn section_text(text: &str, name: &str) -> String {
 
 /// Returns the text before, between and after the markers. The markers belong to the outer parts.
 fn split_at_markers<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
-    let offset = |comment: &str| text.find(comment).unwrap_or_else(|| panic!("the page has no `{comment}`"));
+    let offset = |comment: &str| {
+        text.find(comment)
+            .unwrap_or_else(|| panic!("the page has no `{comment}`"))
+    };
     let begin = format!("<!-- begin: {name} -->\n");
     let begin = offset(&begin) + begin.len();
     let end = offset(&format!("<!-- end: {name} -->"));
@@ -121,16 +150,33 @@ fn split_at_markers<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str
 fn flag_table(command: &Command, parent: Option<&Command>) -> String {
     let mut table = String::from("| Flag | Environment variable | Description |\n|---|---|---|\n");
     let is_inherited = |long: &str| {
-        parent.is_some_and(|parent| parent.get_arguments().any(|argument| argument.get_long() == Some(long)))
+        parent.is_some_and(|parent| {
+            parent
+                .get_arguments()
+                .any(|argument| argument.get_long() == Some(long))
+        })
     };
-    for argument in
-        command.get_arguments().filter(|argument| !argument.is_hide_set() && !argument.is_global_set())
+    for argument in command
+        .get_arguments()
+        .filter(|argument| !argument.is_hide_set() && !argument.is_global_set())
     {
-        let Some(long) = argument.get_long().filter(|long| !is_inherited(long)) else { continue };
-        let value = argument.get_value_names().filter(|_| argument.get_action().takes_values());
-        let value = value.map(|names| format!(" {}", names[0])).unwrap_or_default();
-        let environment = argument.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
-        let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
+        let Some(long) = argument.get_long().filter(|long| !is_inherited(long)) else {
+            continue;
+        };
+        let value = argument
+            .get_value_names()
+            .filter(|_| argument.get_action().takes_values());
+        let value = value
+            .map(|names| format!(" {}", names[0]))
+            .unwrap_or_default();
+        let environment = argument
+            .get_env()
+            .map(|name| format!("`{}`", name.display()))
+            .unwrap_or_default();
+        let help = argument
+            .get_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let row = format!("| `--{long}{value}` | {environment} | {help} |\n");
         table.push_str(&escape_pipes(&row));
     }

@@ -97,7 +97,11 @@ impl TableRow for AgentView {
     fn render_notes(&self, page: &mut TextPage) {
         // Revoked agents stay in the list forever, and their status says it all.
         if self.status != v1::AgentStatus::Revoked.json_name() {
-            render_conditions(page, &format!("agent {} ({})", self.name, self.id), &self.conditions);
+            render_conditions(
+                page,
+                &format!("agent {} ({})", self.name, self.id),
+                &self.conditions,
+            );
         }
     }
 }
@@ -116,7 +120,10 @@ impl View for AgentView {
         page.field("gateway URLs", self.gateway_urls.join(", "));
         page.field("peer address", &self.peer_address);
         page.field("enrolled", self.enrolled.absolute_and_relative());
-        page.field("certificate expires", self.certificate_expires.absolute_and_relative());
+        page.field(
+            "certificate expires",
+            self.certificate_expires.absolute_and_relative(),
+        );
         if self.tunnels == 0 && self.last_seen.is_known() {
             page.field("last seen", self.last_seen.absolute_and_relative());
         }
@@ -124,10 +131,16 @@ impl View for AgentView {
             page.field("ephemeral", "yes");
         }
         if self.restore_detected.is_known() {
-            page.field("restore detected", self.restore_detected.absolute_and_relative());
+            page.field(
+                "restore detected",
+                self.restore_detected.absolute_and_relative(),
+            );
         }
         if self.clone_detected.is_known() {
-            page.field("clone detected", self.clone_detected.absolute_and_relative());
+            page.field(
+                "clone detected",
+                self.clone_detected.absolute_and_relative(),
+            );
         }
         render_conditions(page, &format!("agent {}", self.name), &self.conditions);
     }

@@ -30,8 +30,16 @@ pub(crate) struct DedicatedPortView {
 
 impl fmt::Display for DedicatedPortView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { resource, host, port } = self;
-        let (open, close) = if host.contains(':') { ("[", "]") } else { ("", "") };
+        let Self {
+            resource,
+            host,
+            port,
+        } = self;
+        let (open, close) = if host.contains(':') {
+            ("[", "]")
+        } else {
+            ("", "")
+        };
         write!(f, "{open}{host}{close}:{port} -> {resource}")
     }
 }
@@ -74,7 +82,17 @@ impl From<v1::Caller> for CallerView {
             dedicated_ports: caller
                 .dedicated_ports
                 .into_iter()
-                .map(|v1::DedicatedPort { resource, host, port }| DedicatedPortView { resource, host, port })
+                .map(
+                    |v1::DedicatedPort {
+                         resource,
+                         host,
+                         port,
+                     }| DedicatedPortView {
+                        resource,
+                        host,
+                        port,
+                    },
+                )
                 .collect(),
         }
     }
@@ -83,16 +101,31 @@ impl From<v1::Caller> for CallerView {
 impl From<v1::CallerToken> for NewCallerView {
     fn from(new: v1::CallerToken) -> Self {
         let caller = CallerView::from(new.caller.unwrap_or_default());
-        let endpoints =
-            new.endpoints.into_iter().map(|endpoint| EndpointView::new(endpoint, &new.token)).collect();
-        Self { endpoints, caller, token: new.token }
+        let endpoints = new
+            .endpoints
+            .into_iter()
+            .map(|endpoint| EndpointView::new(endpoint, &new.token))
+            .collect();
+        Self {
+            endpoints,
+            caller,
+            token: new.token,
+        }
     }
 }
 
 impl EndpointView {
     fn new(endpoint: v1::Endpoint, token: &str) -> Self {
         let auth = endpoint.auth().json_name();
-        let v1::Endpoint { resource, host, port, user, database, url, .. } = endpoint;
+        let v1::Endpoint {
+            resource,
+            host,
+            port,
+            user,
+            database,
+            url,
+            ..
+        } = endpoint;
         Self {
             resource,
             port: (!host.is_empty()).then_some(port),
@@ -107,17 +140,24 @@ impl EndpointView {
 
     /// Returns the URL without credentials, if the resource has its own host name under the gateway's domain.
     pub(crate) fn hostname_url(&self) -> Option<String> {
-        let host =
-            self.host.as_deref().filter(|host| host.parse::<IpAddr>().is_err() && host.contains("--"))?;
+        let host = self
+            .host
+            .as_deref()
+            .filter(|host| host.parse::<IpAddr>().is_err() && host.contains("--"))?;
         let port = self.port?;
         let scheme = self.url.as_deref()?.split("://").next()?;
         let default = if scheme == "https" { 443 } else { 0 };
-        Some(if port == default { format!("{scheme}://{host}") } else { format!("{scheme}://{host}:{port}") })
+        Some(if port == default {
+            format!("{scheme}://{host}")
+        } else {
+            format!("{scheme}://{host}:{port}")
+        })
     }
 }
 
 impl TableRow for CallerView {
-    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ALLOWED RESOURCES", "CREATED BY", "EXPIRES"];
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "NAME", "ALLOWED RESOURCES", "CREATED BY", "EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -134,9 +174,20 @@ impl View for CallerView {
     fn render(&self, page: &mut TextPage) {
         page.field("caller", format!("{} ({})", self.name, self.id));
         page.field("allowed resources", self.allow.join(", "));
-        let ports: Vec<_> = self.dedicated_ports.iter().map(ToString::to_string).collect();
+        let ports: Vec<_> = self
+            .dedicated_ports
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let is_hidden = self.dedicated_port && ports.is_empty();
-        page.field("dedicated ports", if is_hidden { "yes".to_owned() } else { ports.join(", ") });
+        page.field(
+            "dedicated ports",
+            if is_hidden {
+                "yes".to_owned()
+            } else {
+                ports.join(", ")
+            },
+        );
         page.field("allowed networks", self.allowed_networks.join(", "));
         page.field("created", self.created.absolute_and_relative());
         page.field("created by", &self.created_by);

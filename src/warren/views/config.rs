@@ -47,8 +47,19 @@ impl View for ConfigDiffView {
 
 impl From<v1::HistoryEntry> for HistoryEntryView {
     fn from(entry: v1::HistoryEntry) -> Self {
-        let v1::HistoryEntry { revision, author, create_time, diff, document: _ } = entry;
-        Self { revision, author, created: DisplayTime::from(create_time), diff }
+        let v1::HistoryEntry {
+            revision,
+            author,
+            create_time,
+            diff,
+            document: _,
+        } = entry;
+        Self {
+            revision,
+            author,
+            created: DisplayTime::from(create_time),
+            diff,
+        }
     }
 }
 
@@ -56,6 +67,11 @@ impl TableRow for HistoryEntryView {
     const COLUMNS: &'static [&'static str] = &["REVISION", "TIME", "AUTHOR", "CHANGE"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.revision.to_string(), self.created.relative(), self.author.clone(), self.diff.join("\n")]
+        vec![
+            self.revision.to_string(),
+            self.created.relative(),
+            self.author.clone(),
+            self.diff.join("\n"),
+        ]
     }
 }

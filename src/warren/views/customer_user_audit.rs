@@ -62,15 +62,26 @@ pub(crate) struct AuditEntryView {
 
 impl From<v1::Customer> for CustomerView {
     fn from(customer: v1::Customer) -> Self {
-        let v1::Customer { id, name, create_time, groups, quotas, display_name, external_id, labels } =
-            customer;
+        let v1::Customer {
+            id,
+            name,
+            create_time,
+            groups,
+            quotas,
+            display_name,
+            external_id,
+            labels,
+        } = customer;
         let metadata = MetadataView::new(display_name, external_id, labels);
         Self {
             id,
             name,
             metadata,
             groups,
-            quotas: quotas.into_iter().map(|quota| (quota.name, quota.limit)).collect(),
+            quotas: quotas
+                .into_iter()
+                .map(|quota| (quota.name, quota.limit))
+                .collect(),
             created: DisplayTime::from(create_time),
         }
     }
@@ -111,8 +122,15 @@ impl From<v1::AuditEntry> for AuditEntryView {
 }
 
 impl TableRow for CustomerView {
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "GROUPS", "CREATED", "DISPLAY NAME", "EXTERNAL ID", "LABELS"];
+    const COLUMNS: &'static [&'static str] = &[
+        "ID",
+        "NAME",
+        "GROUPS",
+        "CREATED",
+        "DISPLAY NAME",
+        "EXTERNAL ID",
+        "LABELS",
+    ];
 
     fn cells(&self) -> Vec<String> {
         self.metadata.append_cells(vec![
@@ -130,7 +148,11 @@ impl View for CustomerView {
         page.field("name", &self.name);
         self.metadata.render(page);
         page.field("groups", self.groups.join(", "));
-        let quotas: Vec<_> = self.quotas.iter().map(|(name, limit)| format!("{name}={limit}")).collect();
+        let quotas: Vec<_> = self
+            .quotas
+            .iter()
+            .map(|(name, limit)| format!("{name}={limit}"))
+            .collect();
         page.field("quotas", quotas.join(", "));
         page.field("created", self.created.absolute_and_relative());
     }
@@ -153,7 +175,10 @@ impl TableRow for UserView {
 
 impl UserView {
     fn scope(&self) -> &str {
-        self.group.as_deref().or(self.customer.as_deref()).unwrap_or_default()
+        self.group
+            .as_deref()
+            .or(self.customer.as_deref())
+            .unwrap_or_default()
     }
 
     /// Returns a one-line description of the user.
@@ -171,8 +196,9 @@ impl UserView {
 }
 
 impl TableRow for AuditEntryView {
-    const COLUMNS: &'static [&'static str] =
-        &["TIME", "ACTION", "TARGET", "ACTOR", "OUTCOME", "SOURCE", "CHANGE"];
+    const COLUMNS: &'static [&'static str] = &[
+        "TIME", "ACTION", "TARGET", "ACTOR", "OUTCOME", "SOURCE", "CHANGE",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![

@@ -33,17 +33,20 @@ struct RecoveryCandidateView {
 
 impl GroupRecoveryView {
     pub(crate) fn new(group: &str, response: v1::RecoverGroupResponse) -> Self {
-        let agents = response.agents.into_iter().map(|agent| RecoveryCandidateView {
-            voter: agent.voter,
-            revoked: agent.revoked,
-            connected: agent.connected,
-            revision: agent.connected.then_some(agent.revision),
-            epoch: agent.connected.then_some(agent.epoch),
-            last_log_term: agent.connected.then_some(agent.last_log_term),
-            last_log_index: agent.connected.then_some(agent.last_log_index),
-            id: agent.id,
-            name: agent.name,
-        });
+        let agents = response
+            .agents
+            .into_iter()
+            .map(|agent| RecoveryCandidateView {
+                voter: agent.voter,
+                revoked: agent.revoked,
+                connected: agent.connected,
+                revision: agent.connected.then_some(agent.revision),
+                epoch: agent.connected.then_some(agent.epoch),
+                last_log_term: agent.connected.then_some(agent.last_log_term),
+                last_log_index: agent.connected.then_some(agent.last_log_index),
+                id: agent.id,
+                name: agent.name,
+            });
         Self {
             recovered: response.recovered,
             group: group.to_owned(),
@@ -59,13 +62,17 @@ impl GroupRecoveryView {
     pub(crate) fn explanation(&self) -> Vec<String> {
         let survivor = self.agents.iter().find(|agent| agent.id == self.survivor);
         let name = survivor.map_or("", |agent| agent.name.as_str());
-        let revision = survivor.and_then(|agent| agent.revision).unwrap_or_default();
+        let revision = survivor
+            .and_then(|agent| agent.revision)
+            .unwrap_or_default();
         let config = match self.behind {
             true => format!(
                 "It has config revision {revision} of {}. The gateway will install the rest.",
                 self.acknowledged_revision
             ),
-            false => format!("It has config revision {revision}, with every change that was acknowledged."),
+            false => format!(
+                "It has config revision {revision}, with every change that was acknowledged."
+            ),
         };
         vec![
             format!(
@@ -73,7 +80,8 @@ impl GroupRecoveryView {
                 self.survivor, self.group
             ),
             config,
-            "Sessions are not interrupted. The other agents rejoin automatically when they can.".to_owned(),
+            "Sessions are not interrupted. The other agents rejoin automatically when they can."
+                .to_owned(),
         ]
     }
 }
@@ -81,7 +89,8 @@ impl GroupRecoveryView {
 impl View for GroupRecoveryView {
     fn render(&self, page: &mut TextPage) {
         page.lines(self.explanation());
-        let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
+        let number =
+            |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let rows = self.agents.iter().map(|agent| {
             let status = match (agent.revoked, agent.connected) {
                 (true, _) => "revoked",
@@ -89,11 +98,35 @@ impl View for GroupRecoveryView {
                 (false, false) => "unreachable",
             };
             let role = if agent.voter { "voter" } else { "learner" };
-            let mut cells = vec![agent.id.clone(), agent.name.clone(), role.to_owned(), status.to_owned()];
-            cells
-                .extend([agent.revision, agent.epoch, agent.last_log_term, agent.last_log_index].map(number));
+            let mut cells = vec![
+                agent.id.clone(),
+                agent.name.clone(),
+                role.to_owned(),
+                status.to_owned(),
+            ];
+            cells.extend(
+                [
+                    agent.revision,
+                    agent.epoch,
+                    agent.last_log_term,
+                    agent.last_log_index,
+                ]
+                .map(number),
+            );
             cells
         });
-        page.table(&["ID", "NAME", "ROLE", "STATUS", "REVISION", "EPOCH", "TERM", "LAST INDEX"], rows);
+        page.table(
+            &[
+                "ID",
+                "NAME",
+                "ROLE",
+                "STATUS",
+                "REVISION",
+                "EPOCH",
+                "TERM",
+                "LAST INDEX",
+            ],
+            rows,
+        );
     }
 }

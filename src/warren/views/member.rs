@@ -106,7 +106,11 @@ impl MemberView {
 }
 
 fn peer_path(member: &v1::GroupMember) -> Option<&'static str> {
-    if member.conditions.iter().any(|condition| condition.code == ConditionKind::PeerRelayed.code()) {
+    if member
+        .conditions
+        .iter()
+        .any(|condition| condition.code == ConditionKind::PeerRelayed.code())
+    {
         return Some("relay");
     }
     (member.tunnels > 0 && member.reachable_from > 0).then_some("direct")
@@ -136,7 +140,10 @@ impl From<v1::SystemUsage> for UsageView {
 
 impl UsageView {
     fn percent_used(&self) -> String {
-        format!("{}% used", u128::from(self.used) * 100 / u128::from(self.limit.max(1)))
+        format!(
+            "{}% used",
+            u128::from(self.used) * 100 / u128::from(self.limit.max(1))
+        )
     }
 }
 
@@ -185,7 +192,9 @@ impl MemberView {
                 0 => self.weight.to_string(),
                 tier => format!("{} (tier {tier})", self.weight),
             },
-            self.rtt_us.map(|rtt| format!("{:.1} ms", rtt as f64 / 1e3)).unwrap_or_default(),
+            self.rtt_us
+                .map(|rtt| format!("{:.1} ms", rtt as f64 / 1e3))
+                .unwrap_or_default(),
             match self.peers_reporting {
                 0 => String::new(),
                 reporting => format!("{} of {reporting}", self.reachable_from),
@@ -199,7 +208,13 @@ impl MemberView {
     /// usage and its resources.
     pub(super) fn problem_rows(&self) -> Vec<Vec<String>> {
         let line = |check: &str, status: &str, since: DisplayTime, detail: &str| {
-            vec![self.name.clone(), check.to_owned(), status.to_owned(), since.relative(), detail.to_owned()]
+            vec![
+                self.name.clone(),
+                check.to_owned(),
+                status.to_owned(),
+                since.relative(),
+                detail.to_owned(),
+            ]
         };
         let health = |check: &str, health: &HealthView| {
             line(check, health.status, health.since, health.message.as_str())
@@ -208,10 +223,27 @@ impl MemberView {
             .then(|| line("agent", &label(&self.status), self.since, &self.message));
         let peers = is_unhealthy(self.health.status).then(|| health("peers", &self.health));
         // Usage reports are stale while the agent has no tunnel.
-        let usage_rows = self.usage.iter().filter(|usage| self.tunnels > 0 && is_unhealthy(usage.status));
-        let usage_rows =
-            usage_rows.map(|usage| line(&usage.kind, usage.status, usage.since, &usage.percent_used()));
-        let resources = self.problems.iter().map(|problem| health(&problem.resource, &problem.health));
-        status.into_iter().chain(peers).chain(usage_rows).chain(resources).collect()
+        let usage_rows = self
+            .usage
+            .iter()
+            .filter(|usage| self.tunnels > 0 && is_unhealthy(usage.status));
+        let usage_rows = usage_rows.map(|usage| {
+            line(
+                &usage.kind,
+                usage.status,
+                usage.since,
+                &usage.percent_used(),
+            )
+        });
+        let resources = self
+            .problems
+            .iter()
+            .map(|problem| health(&problem.resource, &problem.health));
+        status
+            .into_iter()
+            .chain(peers)
+            .chain(usage_rows)
+            .chain(resources)
+            .collect()
     }
 }

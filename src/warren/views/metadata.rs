@@ -15,9 +15,17 @@ pub(super) struct MetadataView {
 }
 
 impl MetadataView {
-    pub(super) fn new(display_name: String, external_id: String, labels: HashMap<String, String>) -> Self {
+    pub(super) fn new(
+        display_name: String,
+        external_id: String,
+        labels: HashMap<String, String>,
+    ) -> Self {
         let labels = labels.into_iter().collect();
-        Self { display_name: non_empty(display_name), external_id: non_empty(external_id), labels }
+        Self {
+            display_name: non_empty(display_name),
+            external_id: non_empty(external_id),
+            labels,
+        }
     }
 
     /// Returns `row` followed by the cells for `DISPLAY NAME`, `EXTERNAL ID` and `LABELS`.
@@ -27,14 +35,25 @@ impl MetadataView {
     }
 
     pub(super) fn render(&self, page: &mut TextPage) {
-        for (name, value) in ["display name", "external ID", "labels"].into_iter().zip(self.values()) {
+        for (name, value) in ["display name", "external ID", "labels"]
+            .into_iter()
+            .zip(self.values())
+        {
             page.field(name, value);
         }
     }
 
     fn values(&self) -> [String; 3] {
-        let labels: Vec<_> = self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        [self.display_name.clone(), self.external_id.clone(), Some(labels.join(","))]
-            .map(Option::unwrap_or_default)
+        let labels: Vec<_> = self
+            .labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        [
+            self.display_name.clone(),
+            self.external_id.clone(),
+            Some(labels.join(",")),
+        ]
+        .map(Option::unwrap_or_default)
     }
 }

@@ -29,15 +29,35 @@ pub(crate) struct TestNotificationOutput<'a> {
 impl From<v1::Receiver> for AlertReceiverView {
     fn from(receiver: v1::Receiver) -> Self {
         let r#type = receiver.r#type().json_name();
-        let v1::Receiver { name, destination, last_send_time, last_error, pending_groups, .. } = receiver;
+        let v1::Receiver {
+            name,
+            destination,
+            last_send_time,
+            last_error,
+            pending_groups,
+            ..
+        } = receiver;
         let last_sent = DisplayTime::from(last_send_time);
-        Self { name, r#type, destination, last_sent, last_error: non_empty(last_error), pending_groups }
+        Self {
+            name,
+            r#type,
+            destination,
+            last_sent,
+            last_error: non_empty(last_error),
+            pending_groups,
+        }
     }
 }
 
 impl TableRow for AlertReceiverView {
-    const COLUMNS: &'static [&'static str] =
-        &["RECEIVER", "TYPE", "DESTINATION", "LAST SENT", "PENDING", "LAST ERROR"];
+    const COLUMNS: &'static [&'static str] = &[
+        "RECEIVER",
+        "TYPE",
+        "DESTINATION",
+        "LAST SENT",
+        "PENDING",
+        "LAST ERROR",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![

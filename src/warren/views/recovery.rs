@@ -75,13 +75,19 @@ impl RecoveryView {
             "  Any changes that were not replicated to this agent will be lost.".to_owned(),
         ];
         if uncommitted > 0 {
-            lines.push(format!("  Pending log entries that recovery will commit: {uncommitted}"));
+            lines.push(format!(
+                "  Pending log entries that recovery will commit: {uncommitted}"
+            ));
         }
         for member in self.members.iter().filter(|member| !member.retained) {
             let id = &member.id;
             let name = &member.name;
             let address = &member.address;
-            let reachable_note = if member.reachable { " is STILL REACHABLE and" } else { "" };
+            let reachable_note = if member.reachable {
+                " is STILL REACHABLE and"
+            } else {
+                ""
+            };
             lines.push(format!(
                 "  Agent {name} ({id}) at {address}{reachable_note} will lose its vote. When it returns, it discards its Raft log and rejoins."
             ));
@@ -94,17 +100,30 @@ impl View for RecoveryView {
     fn render(&self, page: &mut TextPage) {
         page.field("group", format_args!("{} ({})", self.group, self.group_id));
         page.field("surviving agent", &self.survivor);
-        page.field("epoch", format_args!("{} ({} after recovery)", self.epoch, self.next_epoch));
+        page.field(
+            "epoch",
+            format_args!("{} ({} after recovery)", self.epoch, self.next_epoch),
+        );
         page.field("config revision", self.revision);
         page.field(
             "Raft log",
-            format_args!("last index {}, term {}, commit index {}", self.last_log, self.term, self.committed),
+            format_args!(
+                "last index {}, term {}, commit index {}",
+                self.last_log, self.term, self.committed
+            ),
         );
         let yes_no = |value: bool| if value { "yes" } else { "no" }.to_owned();
         page.table(
             &["ID", "NAME", "ADDRESS", "VOTER", "REACHABLE", "RETAINED"],
             self.members.iter().map(|member| {
-                let RecoveryMemberView { id, name, address, voter, reachable, retained } = member;
+                let RecoveryMemberView {
+                    id,
+                    name,
+                    address,
+                    voter,
+                    reachable,
+                    retained,
+                } = member;
                 vec![
                     id.clone(),
                     name.clone(),

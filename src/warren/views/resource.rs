@@ -60,8 +60,20 @@ struct FailingTargetView {
 
 impl From<v1::FailingTarget> for FailingTargetView {
     fn from(failing: v1::FailingTarget) -> Self {
-        let v1::FailingTarget { target, agent_id, agent_name, code, message } = failing;
-        Self { target, agent_id, agent_name, code, message }
+        let v1::FailingTarget {
+            target,
+            agent_id,
+            agent_name,
+            code,
+            message,
+        } = failing;
+        Self {
+            target,
+            agent_id,
+            agent_name,
+            code,
+            message,
+        }
     }
 }
 
@@ -124,33 +136,61 @@ impl ResourceDetails {
 
     /// Returns the name of the folder or command set that the resource serves.
     fn folder_or_command_set_name(&self) -> Option<String> {
-        self.spec.folder.as_ref().or(self.spec.commands.as_ref())?.name.clone()
+        self.spec
+            .folder
+            .as_ref()
+            .or(self.spec.commands.as_ref())?
+            .name
+            .clone()
     }
 
     /// Returns the policy by which sessions are routed, which a session limit overrides.
     fn effective_policy(&self) -> Option<Policy> {
-        self.spec.max_sessions.map(|_| Policy::ActiveStandby).or(self.spec.policy)
+        self.spec
+            .max_sessions
+            .map(|_| Policy::ActiveStandby)
+            .or(self.spec.policy)
     }
 
     fn render_settings(&self, page: &mut TextPage) {
         let spec = &*self.spec;
         page.field("target", or_empty(&spec.target));
         page.field("fallback targets", spec.fallback_targets.join(", "));
-        let label = if spec.folder.is_some() { "folder" } else { "command set" };
+        let label = if spec.folder.is_some() {
+            "folder"
+        } else {
+            "command set"
+        };
         page.field(label, or_empty(&self.folder_or_command_set_name()));
         for login in spec.logins.values() {
             page.field("user", or_empty(&login.user));
             page.field("password", describe_secret(&login.password));
             page.field("database", or_empty(&login.database));
-            page.field("target TLS", login.tls.as_ref().map_or_else(|| "prefer".to_owned(), describe_tls));
+            page.field(
+                "target TLS",
+                login
+                    .tls
+                    .as_ref()
+                    .map_or_else(|| "prefer".to_owned(), describe_tls),
+            );
             page.field("implicit TLS", or_empty(&login.implicit_tls));
         }
         if let Some(http) = &spec.http {
             page.field("target TLS", or_empty(&http.tls.as_ref().map(describe_tls)));
-            let host = if http.preserve_host { "preserved".to_owned() } else { or_empty(&http.host) };
+            let host = if http.preserve_host {
+                "preserved".to_owned()
+            } else {
+                or_empty(&http.host)
+            };
             page.field("host header", host);
-            page.field("client certificate", describe_secret(&http.client_certificate));
-            page.field("target auth", or_empty(&http.auth.as_ref().and_then(describe_target_auth)));
+            page.field(
+                "client certificate",
+                describe_secret(&http.client_certificate),
+            );
+            page.field(
+                "target auth",
+                or_empty(&http.auth.as_ref().and_then(describe_target_auth)),
+            );
         }
     }
 }
@@ -163,7 +203,9 @@ fn describe_agents(spec: &AgentsSpec) -> String {
     let parts = [
         (!spec.names.is_empty()).then(|| spec.names.join(", ")),
         (!spec.labels.is_empty()).then(|| format!("labeled {}", spec.labels.join(", "))),
-        spec.quick_start.as_ref().map(|target| format!("quick start with {target}")),
+        spec.quick_start
+            .as_ref()
+            .map(|target| format!("quick start with {target}")),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
@@ -171,19 +213,32 @@ fn describe_agents(spec: &AgentsSpec) -> String {
 fn describe_health_check(spec: &HealthCheckSpec) -> String {
     let parts = [
         spec.disabled.then(|| "off".to_owned()),
-        spec.interval.map(|interval| format!("every {}", String::from(interval))),
+        spec.interval
+            .map(|interval| format!("every {}", String::from(interval))),
         spec.path.as_ref().map(|path| format!("GET {path}")),
-        spec.status.as_ref().map(|status| format!("expect status {status}")),
+        spec.status
+            .as_ref()
+            .map(|status| format!("expect status {status}")),
         spec.send.as_ref().map(|send| format!("send `{send}`")),
-        spec.expect.as_ref().map(|expect| format!("expect `{expect}`")),
+        spec.expect
+            .as_ref()
+            .map(|expect| format!("expect `{expect}`")),
         spec.writable.then(|| "must be writable".to_owned()),
     ];
     let parts: Vec<_> = parts.into_iter().flatten().collect();
-    if parts.is_empty() { "default".to_owned() } else { parts.join(", ") }
+    if parts.is_empty() {
+        "default".to_owned()
+    } else {
+        parts.join(", ")
+    }
 }
 
 fn describe_secret(spec: &Option<SecretSpec>) -> String {
-    or_empty(&spec.as_ref().map(|spec| format!("from secret {}", spec.secret)))
+    or_empty(
+        &spec
+            .as_ref()
+            .map(|spec| format!("from secret {}", spec.secret)),
+    )
 }
 
 fn describe_tls(spec: &TlsSpec) -> String {
@@ -195,7 +250,13 @@ fn describe_tls(spec: &TlsSpec) -> String {
 }
 
 fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
-    let AuthSpec { basic, ntlm, bearer, header, oauth } = auth;
+    let AuthSpec {
+        basic,
+        ntlm,
+        bearer,
+        header,
+        oauth,
+    } = auth;
     if let Some(account) = basic.as_ref().or(ntlm.as_ref()) {
         let scheme = if basic.is_some() { "Basic" } else { "NTLM" };
         let user = or_empty(&account.user);
@@ -204,12 +265,19 @@ fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
     } else if let Some(bearer) = bearer {
         Some(format!("bearer token {}", describe_secret(&bearer.token)))
     } else if let Some(header) = header {
-        Some(format!("header {} {}", or_empty(&header.name), describe_secret(&header.value)))
+        Some(format!(
+            "header {} {}",
+            or_empty(&header.name),
+            describe_secret(&header.value)
+        ))
     } else {
         let oauth = oauth.as_ref()?;
         let client = or_empty(&oauth.client_id);
         let url = or_empty(&oauth.token_url);
-        Some(format!("OAuth client {client} at {url}, credentials {}", describe_secret(&oauth.client_secret)))
+        Some(format!(
+            "OAuth client {client} at {url}, credentials {}",
+            describe_secret(&oauth.client_secret)
+        ))
     }
 }
 
@@ -238,7 +306,13 @@ impl TableRow for ResourceDetails {
             self.listen.clone(),
             self.describe_auth(),
             format!("{}/{}", self.healthy_agents, self.total_agents),
-            or_empty(&self.spec.target.clone().or_else(|| self.folder_or_command_set_name())),
+            or_empty(
+                &self
+                    .spec
+                    .target
+                    .clone()
+                    .or_else(|| self.folder_or_command_set_name()),
+            ),
             or_empty(&self.effective_policy()),
             self.revision.to_string(),
             or_empty(&self.spec.description),
@@ -246,7 +320,11 @@ impl TableRow for ResourceDetails {
     }
 
     fn render_notes(&self, page: &mut TextPage) {
-        render_conditions(page, &format!("resource {}/{}", self.group, self.name), &self.conditions);
+        render_conditions(
+            page,
+            &format!("resource {}/{}", self.group, self.name),
+            &self.conditions,
+        );
     }
 }
 
@@ -260,14 +338,23 @@ impl View for ResourceDetails {
         page.field("type", or_empty(&spec.r#type));
         page.field("description", or_empty(&spec.description));
         if is_tcp && self.auth == GatewayAuth::Token {
-            page.field("listen", format!("{} (closed; use `warren connect` with a token)", self.listen));
+            page.field(
+                "listen",
+                format!(
+                    "{} (closed; use `warren connect` with a token)",
+                    self.listen
+                ),
+            );
         } else {
             page.field("listen", &self.listen);
         }
         page.field("public address", &self.host);
         page.field("auth", self.describe_auth());
         self.render_settings(page);
-        page.field("agents", or_empty(&spec.agents.as_ref().map(describe_agents)));
+        page.field(
+            "agents",
+            or_empty(&spec.agents.as_ref().map(describe_agents)),
+        );
         page.field("policy", or_empty(&self.effective_policy()));
         page.field("max sessions", or_empty(&spec.max_sessions));
         page.field("max session age", or_empty(&spec.max_session_age));
@@ -278,14 +365,31 @@ impl View for ResourceDetails {
             0 => page.field("healthy agents", healthy),
             pending => page.field("healthy agents", format!("{healthy} ({pending} pending)")),
         }
-        self.problems.iter().for_each(|problem| page.field("unreachable from", problem));
-        for FailingTargetView { target, agent_name, message, .. } in &self.failing_targets {
-            page.field("target not in use", format!("{target} from {agent_name}: {message}"));
+        self.problems
+            .iter()
+            .for_each(|problem| page.field("unreachable from", problem));
+        for FailingTargetView {
+            target,
+            agent_name,
+            message,
+            ..
+        } in &self.failing_targets
+        {
+            page.field(
+                "target not in use",
+                format!("{target} from {agent_name}: {message}"),
+            );
         }
-        page.field("health check", describe_health_check(&spec.health_check.clone().unwrap_or_default()));
+        page.field(
+            "health check",
+            describe_health_check(&spec.health_check.clone().unwrap_or_default()),
+        );
         // The other types answer with an error in their own protocol.
         if is_tcp {
-            page.field("when down", format!("{} connections", spec.when_down.unwrap_or(WhenDown::Refuse)));
+            page.field(
+                "when down",
+                format!("{} connections", spec.when_down.unwrap_or(WhenDown::Refuse)),
+            );
         }
         if spec.proxy_protocol == Some(true) {
             page.field("PROXY protocol", "v2");
@@ -315,27 +419,46 @@ mod tests {
 
     #[test]
     fn resource_json_has_stable_fields() {
-        let resource = view(v1::Auth::Token, json!({ "type": "folder", "folder": { "name": "invoices" } }));
+        let resource = view(
+            v1::Auth::Token,
+            json!({ "type": "folder", "folder": { "name": "invoices" } }),
+        );
         let value = serde_json::to_value(resource).unwrap();
         assert_eq!(value["name"], "db");
         assert_eq!(value["group"], "demo");
         assert_eq!(value["listen"], "127.0.0.1:5432");
         assert_eq!(value["revision"], 3);
-        assert_eq!((&value["type"], &value["auth"]), (&json!("folder"), &json!("token")));
-        assert_eq!((&value["folder"]["name"], &value["target"]), (&json!("invoices"), &json!(null)));
+        assert_eq!(
+            (&value["type"], &value["auth"]),
+            (&json!("folder"), &json!("token"))
+        );
+        assert_eq!(
+            (&value["folder"]["name"], &value["target"]),
+            (&json!("invoices"), &json!(null))
+        );
     }
 
     #[test]
     fn only_an_unrestricted_port_without_authentication_gets_a_warning() {
         let open = view(v1::Auth::None, json!({ "type": "tcp" }));
-        assert!(open.no_auth_warning().unwrap().contains("anyone who can reach 127.0.0.1:5432"));
+        assert!(
+            open.no_auth_warning()
+                .unwrap()
+                .contains("anyone who can reach 127.0.0.1:5432")
+        );
         assert_eq!(open.describe_auth(), "none");
-        let restricted = view(v1::Auth::None, json!({ "allowed_networks": ["10.0.0.0/8"] }));
+        let restricted = view(
+            v1::Auth::None,
+            json!({ "allowed_networks": ["10.0.0.0/8"] }),
+        );
         assert_eq!(
             (restricted.no_auth_warning(), restricted.describe_auth()),
             (None, "none (from 10.0.0.0/8)".to_owned())
         );
         let guarded = view(v1::Auth::Token, json!({ "type": "postgres" }));
-        assert_eq!((guarded.no_auth_warning(), guarded.describe_auth()), (None, "token required".to_owned()));
+        assert_eq!(
+            (guarded.no_auth_warning(), guarded.describe_auth()),
+            (None, "token required".to_owned())
+        );
     }
 }

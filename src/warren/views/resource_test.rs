@@ -33,10 +33,22 @@ impl ProbeResultView {
 
 impl From<v1::ProbeResult> for ProbeResultView {
     fn from(probe: v1::ProbeResult) -> Self {
-        let v1::ProbeResult { agent_id, agent_name, result, message, duration } = probe;
+        let v1::ProbeResult {
+            agent_id,
+            agent_name,
+            result,
+            message,
+            duration,
+        } = probe;
         let duration = duration.and_then(|duration| Duration::try_from(duration).ok());
         let duration_us = duration.and_then(|duration| duration.as_micros().try_into().ok());
-        Self { agent_id, agent_name, result, message, duration_us }
+        Self {
+            agent_id,
+            agent_name,
+            result,
+            message,
+            duration_us,
+        }
     }
 }
 
@@ -44,8 +56,15 @@ impl TableRow for ProbeResultView {
     const COLUMNS: &'static [&'static str] = &["AGENT", "RESULT", "DURATION", "DETAIL"];
 
     fn cells(&self) -> Vec<String> {
-        let duration =
-            self.duration_us.map(|us| format!("{:.1} ms", us as f64 / 1_000.0)).unwrap_or_default();
-        vec![self.agent_name.clone(), self.result.clone(), duration, self.message.clone()]
+        let duration = self
+            .duration_us
+            .map(|us| format!("{:.1} ms", us as f64 / 1_000.0))
+            .unwrap_or_default();
+        vec![
+            self.agent_name.clone(),
+            self.result.clone(),
+            duration,
+            self.message.clone(),
+        ]
     }
 }

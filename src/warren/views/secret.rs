@@ -35,9 +35,23 @@ struct SecretPolicyView {
 
 impl From<v1::Secret> for SecretView {
     fn from(secret: v1::Secret) -> Self {
-        let v1::Secret { name, group, author, update_time, site_key_fingerprint, policy } = secret;
+        let v1::Secret {
+            name,
+            group,
+            author,
+            update_time,
+            site_key_fingerprint,
+            policy,
+        } = secret;
         let policy = SecretPolicyView::from(policy.unwrap_or_default());
-        Self { name, group, author, updated: DisplayTime::from(update_time), site_key_fingerprint, policy }
+        Self {
+            name,
+            group,
+            author,
+            updated: DisplayTime::from(update_time),
+            site_key_fingerprint,
+            policy,
+        }
     }
 }
 
@@ -73,8 +87,11 @@ impl SecretPolicyView {
 
     /// Lists the policy settings that differ from their defaults, by the names of their CLI flags.
     fn non_default_options(&self) -> String {
-        let mut options: Vec<_> =
-            self.virtual_hosts.iter().map(|host| format!("virtual-host={host}")).collect();
+        let mut options: Vec<_> = self
+            .virtual_hosts
+            .iter()
+            .map(|host| format!("virtual-host={host}"))
+            .collect();
         options.extend(self.token_url.iter().map(|url| format!("token-url={url}")));
         options.extend(self.min_tls.iter().map(|mode| format!("min-tls={mode}")));
         let flags = [
@@ -86,18 +103,28 @@ impl SecretPolicyView {
             ("paths", !self.paths.is_empty()),
             ("read-only", self.read_only),
         ];
-        options.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
+        options.extend(
+            flags
+                .into_iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(flag, _)| flag.to_owned()),
+        );
         join_or_default(&options, "-")
     }
 }
 
 fn join_or_default(items: &[String], default: &str) -> String {
-    if items.is_empty() { default.to_owned() } else { items.join(", ") }
+    if items.is_empty() {
+        default.to_owned()
+    } else {
+        items.join(", ")
+    }
 }
 
 impl TableRow for SecretView {
-    const COLUMNS: &'static [&'static str] =
-        &["SECRET", "FOR", "USE", "OPTIONS", "UPDATED", "AUTHOR", "SITE KEY"];
+    const COLUMNS: &'static [&'static str] = &[
+        "SECRET", "FOR", "USE", "OPTIONS", "UPDATED", "AUTHOR", "SITE KEY",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -114,22 +141,39 @@ impl TableRow for SecretView {
 
 impl View for SecretView {
     fn render(&self, page: &mut TextPage) {
-        const DEFAULT_TLS: &str = "verify for methods that send the value, none for challenge-response";
+        const DEFAULT_TLS: &str =
+            "verify for methods that send the value, none for challenge-response";
         let policy = &self.policy;
         page.field("secret", &self.name);
         page.field("group", &self.group);
         page.field("site key", &self.site_key_fingerprint);
         page.field("for", policy.servers.join(", "));
         page.field("use", policy.uses.join(", "));
-        page.field("virtual hosts", join_or_default(&policy.virtual_hosts, "the target's own host"));
+        page.field(
+            "virtual hosts",
+            join_or_default(&policy.virtual_hosts, "the target's own host"),
+        );
         if let Some(url) = &policy.token_url {
             page.field("token URL", url);
         }
-        page.field("minimum TLS", policy.min_tls.as_deref().unwrap_or(DEFAULT_TLS));
+        page.field(
+            "minimum TLS",
+            policy.min_tls.as_deref().unwrap_or(DEFAULT_TLS),
+        );
         page.field("trust anchors", policy.trust_anchors());
-        page.field("weak auth", if policy.allow_weak_auth { "allowed" } else { "refused" });
-        for (name, list) in [("users", &policy.users), ("methods", &policy.methods), ("paths", &policy.paths)]
-        {
+        page.field(
+            "weak auth",
+            if policy.allow_weak_auth {
+                "allowed"
+            } else {
+                "refused"
+            },
+        );
+        for (name, list) in [
+            ("users", &policy.users),
+            ("methods", &policy.methods),
+            ("paths", &policy.paths),
+        ] {
             if !list.is_empty() {
                 page.field(name, list.join("; "));
             }

@@ -69,21 +69,30 @@ impl From<v1::Session> for SessionView {
             message: session.message,
             trace_id: session.trace_id,
             gateway: non_empty(session.gateway),
-            attempts: session.attempts.into_iter().map(AttemptView::from).collect(),
+            attempts: session
+                .attempts
+                .into_iter()
+                .map(AttemptView::from)
+                .collect(),
         }
     }
 }
 
 impl From<v1::Attempt> for AttemptView {
     fn from(attempt: v1::Attempt) -> Self {
-        let candidate =
-            |v1::Candidate { agent_id, agent_name, score, sessions, exclusion_reason }| CandidateView {
-                agent_id,
-                agent_name: non_empty(agent_name),
-                score,
-                sessions,
-                exclusion_reason: non_empty(exclusion_reason),
-            };
+        let candidate = |v1::Candidate {
+                             agent_id,
+                             agent_name,
+                             score,
+                             sessions,
+                             exclusion_reason,
+                         }| CandidateView {
+            agent_id,
+            agent_name: non_empty(agent_name),
+            score,
+            sessions,
+            exclusion_reason: non_empty(exclusion_reason),
+        };
         Self {
             agent_id: non_empty(attempt.agent_id),
             agent_name: non_empty(attempt.agent_name),
@@ -108,15 +117,21 @@ impl SessionView {
 }
 
 impl TableRow for SessionView {
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "RESOURCE", "CALLER", "AGENT", "OPENED", "SENT", "RECEIVED", "OUTCOME", "ATTEMPTS"];
+    const COLUMNS: &'static [&'static str] = &[
+        "ID", "RESOURCE", "CALLER", "AGENT", "OPENED", "SENT", "RECEIVED", "OUTCOME", "ATTEMPTS",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![
             self.id.clone(),
             self.resource_label(),
-            self.caller_name.clone().unwrap_or_else(|| self.caller_address.clone()),
-            self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default(),
+            self.caller_name
+                .clone()
+                .unwrap_or_else(|| self.caller_address.clone()),
+            self.agent_name
+                .clone()
+                .or_else(|| self.agent_id.clone())
+                .unwrap_or_default(),
             self.opened.relative(),
             format_bytes(self.bytes_to_target),
             format_bytes(self.bytes_to_caller),
@@ -151,8 +166,17 @@ impl View for SessionView {
         page.field("detail", &self.message);
         page.field("trace ID", &self.trace_id);
         page.field("gateway", self.gateway.as_deref().unwrap_or("unknown"));
-        let rows = self.attempts.iter().enumerate().flat_map(|(number, attempt)| attempt.rows(number + 1));
-        page.table(&["ATTEMPT", "AGENT", "SCORE", "SESSIONS", "DECISION", "DURATION"], rows);
+        let rows = self
+            .attempts
+            .iter()
+            .enumerate()
+            .flat_map(|(number, attempt)| attempt.rows(number + 1));
+        page.table(
+            &[
+                "ATTEMPT", "AGENT", "SCORE", "SESSIONS", "DECISION", "DURATION",
+            ],
+            rows,
+        );
     }
 }
 
@@ -162,8 +186,19 @@ impl AttemptView {
         let duration = format!("{:.1} ms", self.duration_us as f64 / 1e3);
         let chosen_row = |score: String, sessions: String| {
             let decision = format!("selected ({}): {}", self.rule, self.result);
-            let agent = self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default();
-            vec![number.to_string(), agent, score, sessions, decision, duration.clone()]
+            let agent = self
+                .agent_name
+                .clone()
+                .or_else(|| self.agent_id.clone())
+                .unwrap_or_default();
+            vec![
+                number.to_string(),
+                agent,
+                score,
+                sessions,
+                decision,
+                duration.clone(),
+            ]
         };
         let mut rows = Vec::new();
         for candidate in &self.candidates {
@@ -174,9 +209,21 @@ impl AttemptView {
                 continue;
             }
             let reason = candidate.exclusion_reason.as_ref();
-            let decision = reason.map(|reason| format!("excluded: {reason}")).unwrap_or_default();
-            let agent = candidate.agent_name.clone().unwrap_or_else(|| candidate.agent_id.clone());
-            rows.push(vec![number.to_string(), agent, score, sessions, decision, String::new()]);
+            let decision = reason
+                .map(|reason| format!("excluded: {reason}"))
+                .unwrap_or_default();
+            let agent = candidate
+                .agent_name
+                .clone()
+                .unwrap_or_else(|| candidate.agent_id.clone());
+            rows.push(vec![
+                number.to_string(),
+                agent,
+                score,
+                sessions,
+                decision,
+                String::new(),
+            ]);
         }
         if rows.iter().all(|row| row[5].is_empty()) {
             rows.push(chosen_row(String::new(), String::new()));
@@ -194,7 +241,11 @@ pub(crate) fn format_bytes(count: u64) -> String {
         value /= 1_024.0;
         unit += 1;
     }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+    if unit == 0 {
+        format!("{count} B")
+    } else {
+        format!("{value:.1} {}", UNITS[unit])
+    }
 }
 
 #[cfg(test)]
@@ -232,7 +283,10 @@ mod tests {
         let value = serde_json::to_value(session()).unwrap();
         assert_eq!(value["attempts"][0]["rule"], "p2c");
         assert_eq!(value["attempts"][0]["start_offset_us"], 6_000_000);
-        assert_eq!(value["attempts"][0]["candidates"][1]["exclusion_reason"], "draining");
+        assert_eq!(
+            value["attempts"][0]["candidates"][1]["exclusion_reason"],
+            "draining"
+        );
         assert!(value["agent_id"].is_null() && value["closed"].is_null());
     }
 
@@ -241,8 +295,14 @@ mod tests {
         let mut page = TextPage::new(false);
         session().render(&mut page);
         let text = page.finish();
-        assert!(text.contains("agent-1") && text.contains("agent-2") && !text.contains("agt-"), "{text}");
-        assert!(text.contains("selected (p2c): ok") && text.contains("excluded: draining"), "{text}");
+        assert!(
+            text.contains("agent-1") && text.contains("agent-2") && !text.contains("agt-"),
+            "{text}"
+        );
+        assert!(
+            text.contains("selected (p2c): ok") && text.contains("excluded: draining"),
+            "{text}"
+        );
     }
 
     #[test]

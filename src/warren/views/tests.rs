@@ -20,7 +20,11 @@ fn render_table<T: TableRow>(item: T) -> String {
 fn to_json(view: &impl Serialize) -> Value {
     let value = serde_json::to_value(view).unwrap();
     let yaml = serde_saphyr::to_string(view).unwrap();
-    assert_eq!(serde_saphyr::from_str::<Value>(&yaml).unwrap(), value, "YAML and JSON differ:\n{yaml}");
+    assert_eq!(
+        serde_saphyr::from_str::<Value>(&yaml).unwrap(),
+        value,
+        "YAML and JSON differ:\n{yaml}"
+    );
     value
 }
 
@@ -76,17 +80,38 @@ fn narrow_heading<T: TableRow>() -> String {
 #[test]
 fn important_columns_survive_a_narrow_terminal() {
     for (heading, important) in [
-        (narrow_heading::<SessionView>(), &["RESOURCE", "OUTCOME"][..]),
-        (narrow_heading::<AgentView>(), &["NAME", "STATUS", "VERSION", "SESSIONS"]),
-        (narrow_heading::<GroupView>(), &["NAME", "CUSTOMER", "STATE"]),
-        (narrow_heading::<ResourceDetails>(), &["TYPE", "LISTEN", "AUTH", "HEALTHY"]),
-        (narrow_heading::<RegistrationTokenView>(), &["STATE", "EXPIRES"]),
+        (
+            narrow_heading::<SessionView>(),
+            &["RESOURCE", "OUTCOME"][..],
+        ),
+        (
+            narrow_heading::<AgentView>(),
+            &["NAME", "STATUS", "VERSION", "SESSIONS"],
+        ),
+        (
+            narrow_heading::<GroupView>(),
+            &["NAME", "CUSTOMER", "STATE"],
+        ),
+        (
+            narrow_heading::<ResourceDetails>(),
+            &["TYPE", "LISTEN", "AUTH", "HEALTHY"],
+        ),
+        (
+            narrow_heading::<RegistrationTokenView>(),
+            &["STATE", "EXPIRES"],
+        ),
         (narrow_heading::<UserView>(), &["ROLE", "EXPIRES"]),
         (narrow_heading::<CallerView>(), &["NAME", "EXPIRES"]),
-        (narrow_heading::<AuditEntryView>(), &["ACTION", "ACTOR", "OUTCOME"]),
+        (
+            narrow_heading::<AuditEntryView>(),
+            &["ACTION", "ACTOR", "OUTCOME"],
+        ),
         (narrow_heading::<AlertReceiverView>(), &["LAST ERROR"]),
     ] {
-        assert!(important.iter().all(|column| heading.contains(column)), "{heading}");
+        assert!(
+            important.iter().all(|column| heading.contains(column)),
+            "{heading}"
+        );
     }
 }
 
@@ -101,8 +126,14 @@ fn customer_renders_as_table_and_json() {
             ..Default::default()
         })
     };
-    assert_eq!(render_table(customer()), "ID     NAME  GROUPS  CREATED\ncus-1  acme  a, b    -\n");
-    assert_eq!(render_page(&customer()), "id      cus-1\nname    acme\ngroups  a, b\n");
+    assert_eq!(
+        render_table(customer()),
+        "ID     NAME  GROUPS  CREATED\ncus-1  acme  a, b    -\n"
+    );
+    assert_eq!(
+        render_page(&customer()),
+        "id      cus-1\nname    acme\ngroups  a, b\n"
+    );
     assert_eq!(to_json(&customer())["groups"], json!(["a", "b"]));
 }
 
@@ -113,7 +144,14 @@ fn group_renders_as_table_and_json() {
         let id = "grp-1".into();
         let name = "site".into();
         let customer = customer.into();
-        GroupView::from(v1::Group { id, name, customer, state, agents: 3, ..Default::default() })
+        GroupView::from(v1::Group {
+            id,
+            name,
+            customer,
+            state,
+            agents: 3,
+            ..Default::default()
+        })
     };
     assert_eq!(
         render_table(group("acme")),
@@ -147,7 +185,10 @@ fn resource_renders_as_table_and_json() {
     );
     assert!(render_page(&resource()).contains("healthy agents  2 of 3\n"));
     assert_eq!(
-        (to_json(&resource())["healthy_agents"].clone(), to_json(&resource())["total_agents"].clone()),
+        (
+            to_json(&resource())["healthy_agents"].clone(),
+            to_json(&resource())["total_agents"].clone()
+        ),
         (json!(2), json!(3))
     );
 }
@@ -179,15 +220,27 @@ fn token_renders_as_table_and_json() {
         ..Default::default()
     });
     assert!(render_table(needs_approval).contains("  required  "));
-    assert!(render_table(token(0)).contains("  1     -  "), "an unlimited token shows no maximum");
+    assert!(
+        render_table(token(0)).contains("  1     -  "),
+        "an unlimited token shows no maximum"
+    );
     assert_eq!(to_json(&token(0))["max_uses"], Value::Null);
     assert_eq!(
-        (token(0).describe_max_uses().as_str(), token(1).describe_max_uses().as_str()),
+        (
+            token(0).describe_max_uses().as_str(),
+            token(1).describe_max_uses().as_str()
+        ),
         ("any number of agents", "one agent")
     );
-    let new =
-        NewTokenView { token: "eyJ".into(), info: token(3), install: v1::InstallCommands::default().into() };
-    assert_eq!((&to_json(&new)["token"], &to_json(&new)["id"]), (&json!("eyJ"), &json!("tok-1")));
+    let new = NewTokenView {
+        token: "eyJ".into(),
+        info: token(3),
+        install: v1::InstallCommands::default().into(),
+    };
+    assert_eq!(
+        (&to_json(&new)["token"], &to_json(&new)["id"]),
+        (&json!("eyJ"), &json!("tok-1"))
+    );
 }
 
 #[test]
@@ -196,7 +249,13 @@ fn user_and_audit_entry_render_as_table_and_json() {
         let id = "usr-1".into();
         let name = "ann".into();
         let role = v1::UserRole::Viewer.into();
-        UserView::from(v1::User { id, name, role, group: "acme/site".into(), ..Default::default() })
+        UserView::from(v1::User {
+            id,
+            name,
+            role,
+            group: "acme/site".into(),
+            ..Default::default()
+        })
     };
     assert_eq!(
         render_table(user()),
@@ -207,8 +266,14 @@ fn user_and_audit_entry_render_as_table_and_json() {
         (&to_json(&user())["group"], &to_json(&user())["customer"]),
         (&json!("acme/site"), &Value::Null)
     );
-    let new = NewUserView { token: "wrn_x".into(), user: user() };
-    assert_eq!((&to_json(&new)["token"], &to_json(&new)["role"]), (&json!("wrn_x"), &json!("viewer")));
+    let new = NewUserView {
+        token: "wrn_x".into(),
+        user: user(),
+    };
+    assert_eq!(
+        (&to_json(&new)["token"], &to_json(&new)["role"]),
+        (&json!("wrn_x"), &json!("viewer"))
+    );
     let actor = "ann".into();
     let action = "groups.create".into();
     let entry = AuditEntryView::from(v1::AuditEntry {
@@ -222,7 +287,10 @@ fn user_and_audit_entry_render_as_table_and_json() {
         changes: vec!["- weight 1".into(), "+ weight 2".into()],
         ..Default::default()
     });
-    assert_eq!((&to_json(&entry)["id"], &to_json(&entry)["actor_id"]), (&json!(7), &Value::Null));
+    assert_eq!(
+        (&to_json(&entry)["id"], &to_json(&entry)["actor_id"]),
+        (&json!(7), &Value::Null)
+    );
     assert_eq!(
         render_table(entry),
         "TIME  ACTION         TARGET  ACTOR  OUTCOME  SOURCE       CHANGE\n\
@@ -234,10 +302,21 @@ fn user_and_audit_entry_render_as_table_and_json() {
 #[test]
 fn config_history_and_diff_render_as_text_and_json() {
     let document = "resources:\n  db:\n    target: h:1\n".to_owned();
-    let view =
-        ConfigDocumentView { group: "site".into(), revision: 4, config: json!({"resources": {}}), document };
-    assert_eq!(render_page(&view), view.document, "the text output is valid input");
-    assert_eq!(to_json(&view), json!({"group": "site", "revision": 4, "config": {"resources": {}}}));
+    let view = ConfigDocumentView {
+        group: "site".into(),
+        revision: 4,
+        config: json!({"resources": {}}),
+        document,
+    };
+    assert_eq!(
+        render_page(&view),
+        view.document,
+        "the text output is valid input"
+    );
+    assert_eq!(
+        to_json(&view),
+        json!({"group": "site", "revision": 4, "config": {"resources": {}}})
+    );
     let diff = vec!["- resource a".into(), "+ resource b".into()];
     let entry = HistoryEntryView::from(v1::HistoryEntry {
         revision: 4,
@@ -252,7 +331,11 @@ fn config_history_and_diff_render_as_text_and_json() {
         render_table(entry),
         "REVISION  TIME  AUTHOR  CHANGE\n4         -     ann     - resource a\n                        + resource b\n"
     );
-    let differs = ConfigDiffView { from: "3".into(), to: "4".into(), diff };
+    let differs = ConfigDiffView {
+        from: "3".into(),
+        to: "4".into(),
+        diff,
+    };
     assert_eq!(render_page(&differs), "- resource a\n+ resource b\n");
 }
 

@@ -26,7 +26,9 @@ impl DisplayTime {
 
     /// Formats the time relative to `now`, such as `3m ago` or `in 6d 23h`. Empty if unknown.
     pub(crate) fn relative_to(self, now: Timestamp) -> String {
-        let Some(at) = self.0 else { return String::new() };
+        let Some(at) = self.0 else {
+            return String::new();
+        };
         let ahead = at.duration_since(now);
         match ahead.as_secs() {
             0 => "now".into(),
@@ -42,13 +44,21 @@ impl DisplayTime {
 
     /// Formats the local date and time. Empty if unknown.
     pub(crate) fn absolute(self) -> String {
-        let Some(at) = self.0 else { return String::new() };
-        at.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
+        let Some(at) = self.0 else {
+            return String::new();
+        };
+        at.to_zoned(TimeZone::system())
+            .strftime("%Y-%m-%d %H:%M:%S %:z")
+            .to_string()
     }
 
     /// Formats the local date and time, followed by the relative time in parentheses.
     pub(crate) fn absolute_and_relative(self) -> String {
-        if self.is_known() { format!("{} ({})", self.absolute(), self.relative()) } else { String::new() }
+        if self.is_known() {
+            format!("{} ({})", self.absolute(), self.relative())
+        } else {
+            String::new()
+        }
     }
 }
 
@@ -76,10 +86,15 @@ pub(crate) fn ceil_millis(time: std::time::Duration) -> u64 {
 fn format_coarse_duration(duration: SignedDuration) -> String {
     const UNITS: [(i64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
     let seconds = duration.as_secs();
-    let Some(largest) = UNITS.iter().position(|(size, _)| seconds >= *size) else { return "0s".into() };
+    let Some(largest) = UNITS.iter().position(|(size, _)| seconds >= *size) else {
+        return "0s".into();
+    };
     let (size, unit) = UNITS[largest];
     let head = format!("{}{unit}", seconds / size);
-    match UNITS.get(largest + 1).map(|(below, name)| (seconds % size / below, name)) {
+    match UNITS
+        .get(largest + 1)
+        .map(|(below, name)| (seconds % size / below, name))
+    {
         Some((count, name)) if count > 0 => format!("{head} {count}{name}"),
         _ => head,
     }
@@ -106,8 +121,14 @@ mod tests {
             serde_json::to_string(&DisplayTime::from_seconds(60)).unwrap(),
             r#""1970-01-01T00:01:00Z""#
         );
-        assert_eq!(serde_json::to_string(&DisplayTime::from_millis(0)).unwrap(), "null");
-        assert_eq!(DisplayTime::from_millis(u64::MAX), DisplayTime::from_millis(0));
+        assert_eq!(
+            serde_json::to_string(&DisplayTime::from_millis(0)).unwrap(),
+            "null"
+        );
+        assert_eq!(
+            DisplayTime::from_millis(u64::MAX),
+            DisplayTime::from_millis(0)
+        );
     }
 
     #[test]

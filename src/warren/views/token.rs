@@ -68,11 +68,24 @@ impl InstallCommandsView {
 
 impl From<v1::InstallCommands> for InstallCommandsView {
     fn from(all: v1::InstallCommands) -> Self {
-        let [linux, docker, helm, windows] = [all.linux, all.docker, all.helm, all.windows].map(|one| {
-            let v1::InstallCommand { command, instructions } = one.unwrap_or_default();
-            InstallCommandView { command, instructions }
-        });
-        Self { gateway_url: all.gateway_url, linux, docker, helm, windows }
+        let [linux, docker, helm, windows] =
+            [all.linux, all.docker, all.helm, all.windows].map(|one| {
+                let v1::InstallCommand {
+                    command,
+                    instructions,
+                } = one.unwrap_or_default();
+                InstallCommandView {
+                    command,
+                    instructions,
+                }
+            });
+        Self {
+            gateway_url: all.gateway_url,
+            linux,
+            docker,
+            helm,
+            windows,
+        }
     }
 }
 
@@ -131,14 +144,22 @@ impl TableRow for RegistrationTokenView {
             Some(max) => format!("{} of {max}", self.uses),
             None => self.uses.to_string(),
         };
-        let options = [self.ephemeral.then_some("ephemeral"), self.allow_relay.then_some("allow-relay")];
+        let options = [
+            self.ephemeral.then_some("ephemeral"),
+            self.allow_relay.then_some("allow-relay"),
+        ];
         vec![
             self.id.clone(),
             self.group.clone(),
             self.customer.clone().unwrap_or_default(),
             self.state.clone(),
             uses,
-            if self.require_approval { "required" } else { "" }.to_owned(),
+            if self.require_approval {
+                "required"
+            } else {
+                ""
+            }
+            .to_owned(),
             options.into_iter().flatten().collect::<Vec<_>>().join(","),
             self.generation.to_string(),
             self.created.relative(),

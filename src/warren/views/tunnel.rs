@@ -25,8 +25,13 @@ struct TcpStatsView {
 }
 
 impl TunnelView {
-    pub(super) const COLUMNS: &'static [&'static str] =
-        &["AGENT", "TUNNEL", "RTT", "OUTBOUND (RETRANSMITTED)", "INBOUND (RETRANSMITTED)"];
+    pub(super) const COLUMNS: &'static [&'static str] = &[
+        "AGENT",
+        "TUNNEL",
+        "RTT",
+        "OUTBOUND (RETRANSMITTED)",
+        "INBOUND (RETRANSMITTED)",
+    ];
 
     /// Pairs the two directions of each tunnel.
     pub(super) fn list(member: &v1::GroupMember) -> Vec<Self> {
@@ -37,13 +42,21 @@ impl TunnelView {
         for stats in &member.inbound_tcp {
             tunnels.entry(stats.tunnel.as_str()).or_default().inbound = Some(stats.into());
         }
-        tunnels.into_iter().map(|(tunnel, view)| Self { tunnel: tunnel.to_owned(), ..view }).collect()
+        tunnels
+            .into_iter()
+            .map(|(tunnel, view)| Self {
+                tunnel: tunnel.to_owned(),
+                ..view
+            })
+            .collect()
     }
 
     pub(super) fn cells(&self, agent: &str) -> Vec<String> {
         let either = self.outbound.as_ref().or(self.inbound.as_ref());
-        let (connections, rtt_us) = either.map_or((1, 0), |stats| (stats.connections, stats.rtt_us));
-        let describe = |stats: Option<&TcpStatsView>| stats.map(TcpStatsView::describe).unwrap_or_default();
+        let (connections, rtt_us) =
+            either.map_or((1, 0), |stats| (stats.connections, stats.rtt_us));
+        let describe =
+            |stats: Option<&TcpStatsView>| stats.map(TcpStatsView::describe).unwrap_or_default();
         vec![
             agent.to_owned(),
             if connections > 1 {

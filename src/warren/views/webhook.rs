@@ -126,13 +126,19 @@ impl From<v1::LifecycleEvent> for EventView {
 impl EventView {
     /// Returns the subject as a path of names, such as `acme/site-1/orders`.
     fn path(&self) -> String {
-        let objects = [&self.customer, &self.group, &self.agent, &self.resource].into_iter().flatten();
-        objects.map(|object| object.name.as_str()).collect::<Vec<_>>().join("/")
+        let objects = [&self.customer, &self.group, &self.agent, &self.resource]
+            .into_iter()
+            .flatten();
+        objects
+            .map(|object| object.name.as_str())
+            .collect::<Vec<_>>()
+            .join("/")
     }
 }
 
 impl TableRow for WebhookView {
-    const COLUMNS: &'static [&'static str] = &["ID", "CUSTOMER", "URL", "EVENTS", "STATE", "PENDING"];
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "CUSTOMER", "URL", "EVENTS", "STATE", "PENDING"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -147,7 +153,8 @@ impl TableRow for WebhookView {
 }
 
 impl TableRow for DeliveryView {
-    const COLUMNS: &'static [&'static str] = &["EVENT", "TYPE", "STATE", "ATTEMPTS", "NEXT", "LAST ERROR"];
+    const COLUMNS: &'static [&'static str] =
+        &["EVENT", "TYPE", "STATE", "ATTEMPTS", "NEXT", "LAST ERROR"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -166,6 +173,12 @@ impl TableRow for EventView {
 
     fn cells(&self) -> Vec<String> {
         let message = self.message.clone().unwrap_or_default();
-        vec![self.time.relative(), self.r#type.clone(), self.path(), self.state.clone(), message]
+        vec![
+            self.time.relative(),
+            self.r#type.clone(),
+            self.path(),
+            self.state.clone(),
+            message,
+        ]
     }
 }

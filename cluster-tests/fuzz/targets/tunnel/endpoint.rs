@@ -41,7 +41,13 @@ impl Endpoint {
     /// Creates a tunnel that has not received the peer's hello yet, and returns it with its own hello frame.
     pub(crate) fn new_tunnel(&self, epoch: u64, now: Instant) -> (Tunnel, Frame) {
         let budget = self.process_budget.child(self.config.budget);
-        let mut tunnel = Tunnel::new(self.config.clone(), self.role, Hello::new(1, epoch, 0), budget, now);
+        let mut tunnel = Tunnel::new(
+            self.config.clone(),
+            self.role,
+            Hello::new(1, epoch, 0),
+            budget,
+            now,
+        );
         let mut batch = Vec::new();
         tunnel.poll_transmit(now, MAX_BATCH_BYTES, &mut batch);
         let mut decoder = FrameDecoder::new();
@@ -56,7 +62,12 @@ impl Endpoint {
         key
     }
 
-    pub(crate) fn with_tunnel(&mut self, key: TunnelKey, now: Instant, operation: impl FnOnce(&mut Tunnel)) {
+    pub(crate) fn with_tunnel(
+        &mut self,
+        key: TunnelKey,
+        now: Instant,
+        operation: impl FnOnce(&mut Tunnel),
+    ) {
         self.bundle.with_tunnel(key, now, operation);
     }
 
@@ -69,7 +80,10 @@ impl Endpoint {
         }
         self.bundle.expire_parked(now);
         let next = self.bundle.next_parked_deadline();
-        assert!(next.is_none_or(|at| at > now), "an overdue timer remains after expiry");
+        assert!(
+            next.is_none_or(|at| at > now),
+            "an overdue timer remains after expiry"
+        );
     }
 
     /// Returns all pending events, and removes closed tunnels.
@@ -83,7 +97,8 @@ impl Endpoint {
         }
         events.extend(std::iter::from_fn(|| self.bundle.poll_event()));
         self.bundle.take_modified_tunnels();
-        self.tunnel_keys.retain(|key| self.bundle.tunnel(*key).is_some());
+        self.tunnel_keys
+            .retain(|key| self.bundle.tunnel(*key).is_some());
         events
     }
 

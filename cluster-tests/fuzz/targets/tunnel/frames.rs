@@ -12,7 +12,10 @@ pub(crate) fn check(input: &[u8]) {
     let (whole, error) = decode([stream]);
     let (parts, chunked_error) = decode(chunks);
     assert_eq!(error, chunked_error);
-    assert_eq!(merge_data_frames(whole.clone()), merge_data_frames(parts.clone()));
+    assert_eq!(
+        merge_data_frames(whole.clone()),
+        merge_data_frames(parts.clone())
+    );
 
     for frames in [whole, parts] {
         let (decoded, error) = decode([&encode_all(&frames)[..]]);
@@ -30,7 +33,11 @@ fn decode<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Frame>, Option
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(error) => {
-                    assert_eq!(decoder.next_frame().as_ref(), Err(&error), "errors are permanent");
+                    assert_eq!(
+                        decoder.next_frame().as_ref(),
+                        Err(&error),
+                        "errors are permanent"
+                    );
                     return (frames, Some(error));
                 }
             }
@@ -52,8 +59,16 @@ fn merge_data_frames(frames: Vec<Frame>) -> Vec<Frame> {
     let mut out: Vec<Frame> = Vec::new();
     for frame in frames {
         if let (
-            Some(Frame::Data { session, offset, bytes }),
-            Frame::Data { session: next, offset: at, bytes: more },
+            Some(Frame::Data {
+                session,
+                offset,
+                bytes,
+            }),
+            Frame::Data {
+                session: next,
+                offset: at,
+                bytes: more,
+            },
         ) = (out.last_mut(), &frame)
             && *session == *next
             && offset.wrapping_add(bytes.len() as u64) == *at

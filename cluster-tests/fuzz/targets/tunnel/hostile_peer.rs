@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use warren_tunnel::{
     frame::{
-        CloseReason, Frame, FrameDecoder, FrameType, OpenRequest, OpenResult, ResetReason, ResumePoint,
-        ResumeResult, SessionKind,
+        CloseReason, Frame, FrameDecoder, FrameType, OpenRequest, OpenResult, ResetReason,
+        ResumePoint, ResumeResult, SessionKind,
     },
     machine::{Config, Tunnel, TunnelEvent, TunnelKey, TunnelRole},
 };
@@ -82,7 +82,9 @@ impl Simulation {
     fn step(&mut self, script: &mut Script<'_>) {
         match script.byte() % 32 {
             0..16 => {
-                let Some(key) = self.pick_tunnel(script) else { return };
+                let Some(key) = self.pick_tunnel(script) else {
+                    return;
+                };
                 let frame = self.generate_frame(script);
                 self.receive_frame(key, frame);
             }
@@ -102,7 +104,10 @@ impl Simulation {
                 let id = script.pick(&IDS);
                 let len = script.pick(&LENGTHS);
                 // The `tunnel_machine` target checks the result of sending.
-                let _ = self.endpoint.bundle.send(id, &mut payload_pattern(0, 0, len));
+                let _ = self
+                    .endpoint
+                    .bundle
+                    .send(id, &mut payload_pattern(0, 0, len));
             }
             22..24 => {
                 let id = script.pick(&IDS);
@@ -110,7 +115,10 @@ impl Simulation {
                 self.endpoint.bundle.recv(id, max, self.now);
             }
             24 => self.endpoint.bundle.finish(script.pick(&IDS)),
-            25 => self.endpoint.bundle.reset(script.pick(&IDS), ResetReason::Internal, "no more"),
+            25 => self
+                .endpoint
+                .bundle
+                .reset(script.pick(&IDS), ResetReason::Internal, "no more"),
             26 => {
                 let id = script.pick(&IDS);
                 self.endpoint.bundle.release(id, self.now);
@@ -128,13 +136,16 @@ impl Simulation {
                 }
             }
             _ => {
-                let (Some(key), how) = (self.pick_tunnel(script), script.byte() % 4) else { return };
-                self.endpoint.with_tunnel(key, self.now, |tunnel| match how {
-                    0 => tunnel.handle_connection_lost("the connection broke"),
-                    1 => tunnel.close(CloseReason::Shutdown, "enough"),
-                    2 => tunnel.close(CloseReason::Recycled, "afresh"),
-                    _ => tunnel.drain(Duration::from_secs(1), "drained", Instant::now()),
-                });
+                let (Some(key), how) = (self.pick_tunnel(script), script.byte() % 4) else {
+                    return;
+                };
+                self.endpoint
+                    .with_tunnel(key, self.now, |tunnel| match how {
+                        0 => tunnel.handle_connection_lost("the connection broke"),
+                        1 => tunnel.close(CloseReason::Shutdown, "enough"),
+                        2 => tunnel.close(CloseReason::Recycled, "afresh"),
+                        _ => tunnel.drain(Duration::from_secs(1), "drained", Instant::now()),
+                    });
             }
         }
     }
@@ -152,21 +163,33 @@ impl Simulation {
     }
 
     fn open(&mut self, script: &mut Script<'_>) {
-        let (Some(key), id) = (self.pick_tunnel(script), script.pick(&IDS)) else { return };
+        let (Some(key), id) = (self.pick_tunnel(script), script.pick(&IDS)) else {
+            return;
+        };
         let request = script.pick::<fn() -> OpenRequest>(&[
             || OpenRequest::resource("r"),
             OpenRequest::echo,
             OpenRequest::control,
         ])();
         // The application never reuses an ID. The state machine must reject every other mistake.
-        if self.ids.insert(id) && self.endpoint.bundle.open(key, id, request, self.now).is_ok() {
+        if self.ids.insert(id)
+            && self
+                .endpoint
+                .bundle
+                .open(key, id, request, self.now)
+                .is_ok()
+        {
             self.endpoint.open_sessions.insert(id);
         }
     }
 
     fn receive_frame(&mut self, key: TunnelKey, frame: Frame) {
         if let Err(error) = self.endpoint.bundle.handle_frame(key, frame, self.now) {
-            let ended = self.endpoint.bundle.tunnel(key).is_none_or(Tunnel::is_ended);
+            let ended = self
+                .endpoint
+                .bundle
+                .tunnel(key)
+                .is_none_or(Tunnel::is_ended);
             assert!(ended, "the tunnel is still open after {error:?}");
         }
     }
@@ -179,7 +202,11 @@ impl Simulation {
             FrameType::Hello => self.endpoint.new_tunnel(1, self.now).1,
             FrameType::Open => {
                 let mut request = OpenRequest::resource("r");
-                request.kind = script.pick(&[SessionKind::Resource, SessionKind::Echo, SessionKind::Control]);
+                request.kind = script.pick(&[
+                    SessionKind::Resource,
+                    SessionKind::Echo,
+                    SessionKind::Control,
+                ]);
                 self.peer_sent.insert(session, 0);
                 self.peer_received.insert(session, 0);
                 Frame::Open { session, request }
@@ -196,50 +223,91 @@ impl Simulation {
                 let len = script.pick(&LENGTHS);
                 let sent = self.peer_sent.entry(session).or_default();
                 *sent = sent.wrapping_add(len as u64);
-                Frame::Data { session, offset, bytes: payload_pattern(0, 0, len) }
+                Frame::Data {
+                    session,
+                    offset,
+                    bytes: payload_pattern(0, 0, len),
+                }
             }
             FrameType::Credit => Frame::Credit {
                 session,
                 consumed: self.generate_receive_offset(script, session),
                 window: script.pick(&[4096, 0, u32::MAX]),
             },
-            FrameType::Fin => Frame::Fin { session, offset: self.generate_send_offset(script, session) },
-            FrameType::Reset => Frame::Reset { session, reason: script.pick(ResetReason::ALL), detail },
-            FrameType::Ping => Frame::Ping { nonce: script.byte().into() },
-            FrameType::Pong => Frame::Pong { nonce: script.byte().into(), clock_us: None },
-            FrameType::Drain => Frame::Drain { deadline_ms: script.pick(&[0, 1000, u32::MAX]), detail },
-            FrameType::Close => Frame::Close { reason: script.pick(CloseReason::ALL), detail },
-            FrameType::Resume => {
-                Frame::Resume { session, point: self.generate_resume_point(script, session) }
-            }
+            FrameType::Fin => Frame::Fin {
+                session,
+                offset: self.generate_send_offset(script, session),
+            },
+            FrameType::Reset => Frame::Reset {
+                session,
+                reason: script.pick(ResetReason::ALL),
+                detail,
+            },
+            FrameType::Ping => Frame::Ping {
+                nonce: script.byte().into(),
+            },
+            FrameType::Pong => Frame::Pong {
+                nonce: script.byte().into(),
+                clock_us: None,
+            },
+            FrameType::Drain => Frame::Drain {
+                deadline_ms: script.pick(&[0, 1000, u32::MAX]),
+                detail,
+            },
+            FrameType::Close => Frame::Close {
+                reason: script.pick(CloseReason::ALL),
+                detail,
+            },
+            FrameType::Resume => Frame::Resume {
+                session,
+                point: self.generate_resume_point(script, session),
+            },
             FrameType::ResumeAck => Frame::ResumeAck {
                 session,
                 result: script.pick(ResumeResult::ALL),
                 point: self.generate_resume_point(script, session),
                 preface: 0,
             },
-            FrameType::Abandon => Frame::Abandon { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) },
-            FrameType::BulkDemand => Frame::BulkDemand { connections: script.pick(&[1, 0, u16::MAX]) },
-            FrameType::BulkAck => Frame::BulkAck { received: script.byte().into() },
+            FrameType::Abandon => Frame::Abandon {
+                connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]),
+            },
+            FrameType::BulkDemand => Frame::BulkDemand {
+                connections: script.pick(&[1, 0, u16::MAX]),
+            },
+            FrameType::BulkAck => Frame::BulkAck {
+                received: script.byte().into(),
+            },
             FrameType::Retire => Frame::Retire { session, detail },
             FrameType::Handover => Frame::Handover,
-            FrameType::ResumeDone => {
-                Frame::ResumeDone { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) }
-            }
+            FrameType::ResumeDone => Frame::ResumeDone {
+                connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]),
+            },
         }
     }
 
     fn pick_tunnel(&self, script: &mut Script<'_>) -> Option<TunnelKey> {
         let count = self.endpoint.tunnel_keys.len().max(1);
-        self.endpoint.tunnel_keys.get(usize::from(script.byte()) % count).copied()
+        self.endpoint
+            .tunnel_keys
+            .get(usize::from(script.byte()) % count)
+            .copied()
     }
 
     fn generate_resume_point(&self, script: &mut Script<'_>, session: u64) -> ResumePoint {
         let received = self.generate_receive_offset(script, session);
-        let consumed = if script.flag() { self.generate_receive_offset(script, session) } else { received };
+        let consumed = if script.flag() {
+            self.generate_receive_offset(script, session)
+        } else {
+            received
+        };
         let window = script.pick(&[4096, 0, u32::MAX]);
         let finished = script.byte() % 4 == 3;
-        ResumePoint { received, consumed, window, finished }
+        ResumePoint {
+            received,
+            consumed,
+            window,
+            finished,
+        }
     }
 
     fn generate_send_offset(&self, script: &mut Script<'_>, session: u64) -> u64 {
@@ -247,7 +315,10 @@ impl Simulation {
     }
 
     fn generate_receive_offset(&self, script: &mut Script<'_>, session: u64) -> u64 {
-        perturb_offset(script, self.peer_received.get(&session).copied().unwrap_or(0))
+        perturb_offset(
+            script,
+            self.peer_received.get(&session).copied().unwrap_or(0),
+        )
     }
 
     /// Drains the tested side's output, and checks that it is well formed and finite.
@@ -257,13 +328,24 @@ impl Simulation {
             for round in 0.. {
                 assert!(round < 1000, "the endpoint never stops sending");
                 let mut batch: Vec<Bytes> = Vec::new();
-                if self.endpoint.bundle.poll_transmit(key, self.now, 16 * 1024, &mut batch) == 0 {
+                if self
+                    .endpoint
+                    .bundle
+                    .poll_transmit(key, self.now, 16 * 1024, &mut batch)
+                    == 0
+                {
                     break;
                 }
                 decoder.push(batch.concat().into());
                 while let Some(frame) = decoder.next_frame().expect("this end's bytes are frames") {
-                    if let Frame::Data { session, offset, bytes } = frame {
-                        self.peer_received.insert(session, offset + bytes.len() as u64);
+                    if let Frame::Data {
+                        session,
+                        offset,
+                        bytes,
+                    } = frame
+                    {
+                        self.peer_received
+                            .insert(session, offset + bytes.len() as u64);
                     }
                 }
             }
@@ -273,14 +355,20 @@ impl Simulation {
     fn process_events(&mut self) {
         let events = self.endpoint.drain_events();
         let max_events = 8 + 4 * self.config.max_sessions * (1 + MAX_TUNNELS);
-        assert!(events.len() <= max_events, "{} events: {events:?}", events.len());
+        assert!(
+            events.len() <= max_events,
+            "{} events: {events:?}",
+            events.len()
+        );
         for event in events {
             match event {
                 TunnelEvent::Incoming { session, .. } => {
                     self.endpoint.incoming_sessions.insert(session);
                     self.ids.insert(session);
                 }
-                TunnelEvent::Reset { session, .. } if self.endpoint.incoming_sessions.remove(&session) => {
+                TunnelEvent::Reset { session, .. }
+                    if self.endpoint.incoming_sessions.remove(&session) =>
+                {
                     self.endpoint.bundle.release(session, self.now);
                 }
                 _ => {}
@@ -295,7 +383,9 @@ impl Simulation {
     /// Breaks all tunnels, releases all sessions, and checks that no state remains.
     fn assert_no_leaks(&mut self) {
         for key in self.endpoint.tunnel_keys.clone() {
-            self.endpoint.with_tunnel(key, self.now, |tunnel| tunnel.handle_connection_lost("the end"));
+            self.endpoint.with_tunnel(key, self.now, |tunnel| {
+                tunnel.handle_connection_lost("the end")
+            });
         }
         self.process_events();
         for id in std::mem::take(&mut self.ids) {

@@ -28,7 +28,13 @@ pub(crate) struct Pipe {
 
 impl Pipe {
     pub(crate) fn new(key: TunnelKey) -> Self {
-        Self { key, decoder: FrameDecoder::new(), chunks: VecDeque::new(), in_flight: 0, broken: false }
+        Self {
+            key,
+            decoder: FrameDecoder::new(),
+            chunks: VecDeque::new(),
+            in_flight: 0,
+            broken: false,
+        }
     }
 
     /// Drops the bytes in flight and all that are sent later.
@@ -51,7 +57,9 @@ impl Pipe {
         let mut moved = false;
         if self.in_flight < MAX_IN_FLIGHT_BYTES {
             let mut batch = Vec::new();
-            let count = from.bundle.poll_transmit(from_key, now, MAX_BATCH_BYTES, &mut batch);
+            let count = from
+                .bundle
+                .poll_transmit(from_key, now, MAX_BATCH_BYTES, &mut batch);
             assert_eq!(count, batch.iter().map(Bytes::len).sum::<usize>());
             moved |= count > 0;
             if !self.broken {
@@ -71,8 +79,14 @@ impl Pipe {
             self.in_flight -= chunk.len();
             moved = true;
             self.decoder.push(chunk);
-            while let Some(frame) = self.decoder.next_frame().expect("the peer's bytes are frames") {
-                to.bundle.handle_frame(self.key, frame, now).expect("the peer follows the protocol");
+            while let Some(frame) = self
+                .decoder
+                .next_frame()
+                .expect("the peer's bytes are frames")
+            {
+                to.bundle
+                    .handle_frame(self.key, frame, now)
+                    .expect("the peer follows the protocol");
             }
         }
         moved

@@ -10,7 +10,9 @@ use std::{
 
 use warren_tunnel::{
     frame::{CloseReason, OpenRequest, OpenResult, ResetReason},
-    machine::{Config, Liveness, RecvOutcome, SessionSendError, Tunnel, TunnelEvent, TunnelKey, TunnelRole},
+    machine::{
+        Config, Liveness, RecvOutcome, SessionSendError, Tunnel, TunnelEvent, TunnelKey, TunnelRole,
+    },
 };
 
 use super::{
@@ -155,7 +157,11 @@ impl Simulation {
             30 => {
                 if let Some((side, id)) = self.pick_open_session(script) {
                     self.session(id).may_fail = true;
-                    self.endpoint(side).bundle.reset(id, ResetReason::Internal, "as the script says");
+                    self.endpoint(side).bundle.reset(
+                        id,
+                        ResetReason::Internal,
+                        "as the script says",
+                    );
                 }
             }
             _ => {
@@ -176,27 +182,44 @@ impl Simulation {
         let now = self.now;
         let (mut gateway, from_gateway) = self.gateway.new_tunnel(self.epoch, now);
         let (mut agent, from_agent) = self.agent.new_tunnel(self.epoch, now);
-        gateway.handle_frame(from_agent, now).expect("a valid hello");
-        agent.handle_frame(from_gateway, now).expect("a valid hello");
+        gateway
+            .handle_frame(from_agent, now)
+            .expect("a valid hello");
+        agent
+            .handle_frame(from_gateway, now)
+            .expect("a valid hello");
         let (gateway, agent) = if agent_first {
             let agent = self.agent.add_tunnel(agent, now);
             (self.gateway.add_tunnel(gateway, now), agent)
         } else {
-            (self.gateway.add_tunnel(gateway, now), self.agent.add_tunnel(agent, now))
+            (
+                self.gateway.add_tunnel(gateway, now),
+                self.agent.add_tunnel(agent, now),
+            )
         };
-        self.links[link] = Some(Link { gateway: Pipe::new(gateway), agent: Pipe::new(agent) });
+        self.links[link] = Some(Link {
+            gateway: Pipe::new(gateway),
+            agent: Pipe::new(agent),
+        });
     }
 
     fn open(&mut self, script: &mut Script<'_>) {
         let link = script.pick(&[0, 1, 2]);
         let step = script.pick(&[1, 2, 3]);
-        let Some(key) = self.pipe_to(link, Side::Gateway).map(|pipe| pipe.key) else { return };
+        let Some(key) = self.pipe_to(link, Side::Gateway).map(|pipe| pipe.key) else {
+            return;
+        };
         let id = self.next_id;
         if id > MAX_SESSIONS {
             return;
         }
         self.next_id += step;
-        if self.gateway.bundle.open(key, id, OpenRequest::resource("r"), self.now).is_ok() {
+        if self
+            .gateway
+            .bundle
+            .open(key, id, OpenRequest::resource("r"), self.now)
+            .is_ok()
+        {
             self.sessions.insert(id, Session::default());
             self.gateway.open_sessions.insert(id);
         }
@@ -204,11 +227,15 @@ impl Simulation {
 
     fn accept_or_refuse(&mut self, script: &mut Script<'_>) {
         let refuse = script.byte() % 8 == 7;
-        let Some(id) = pick_id(&self.agent.incoming_sessions, script.byte()) else { return };
+        let Some(id) = pick_id(&self.agent.incoming_sessions, script.byte()) else {
+            return;
+        };
         self.agent.incoming_sessions.remove(&id);
         if refuse {
             self.session(id).may_fail = true;
-            self.agent.bundle.reject(id, OpenResult::Refused, "as the script says");
+            self.agent
+                .bundle
+                .reject(id, OpenResult::Refused, "as the script says");
         } else {
             self.agent.bundle.accept(id);
             self.agent.open_sessions.insert(id);
@@ -217,10 +244,14 @@ impl Simulation {
 
     fn write(&mut self, script: &mut Script<'_>) {
         let len = script.pick(&LENGTHS);
-        let Some((side, id)) = self.pick_open_session(script) else { return };
+        let Some((side, id)) = self.pick_open_session(script) else {
+            return;
+        };
         let written = self.direction_from(side, id).written;
-        let sent =
-            self.endpoint(side).bundle.send(id, &mut payload_pattern(stream_id(id, side), written, len));
+        let sent = self
+            .endpoint(side)
+            .bundle
+            .send(id, &mut payload_pattern(stream_id(id, side), written, len));
         match sent {
             Ok(count) => self.direction_from(side, id).written += count as u64,
             // A session that only waits for its reader accepts no bytes either.
@@ -240,14 +271,25 @@ impl Simulation {
             RecvOutcome::Bytes(bytes) => {
                 assert!((1..=max).contains(&bytes.len()));
                 let expected = payload_pattern(stream_id(id, writer), direction.read, bytes.len());
-                assert!(bytes == expected, "session {id} from {writer:?}, offset {}", direction.read);
+                assert!(
+                    bytes == expected,
+                    "session {id} from {writer:?}, offset {}",
+                    direction.read
+                );
                 direction.read += bytes.len() as u64;
-                assert!(direction.read <= direction.written, "session {id} from {writer:?}");
+                assert!(
+                    direction.read <= direction.written,
+                    "session {id} from {writer:?}"
+                );
                 return true;
             }
             RecvOutcome::Finished => {
                 let is_complete = direction.finished && direction.read == direction.written;
-                assert!(is_complete, "session {id} from {writer:?} ends at {}", direction.read);
+                assert!(
+                    is_complete,
+                    "session {id} from {writer:?} ends at {}",
+                    direction.read
+                );
                 direction.eof_seen = true;
             }
             RecvOutcome::WouldBlock => {}
@@ -273,20 +315,31 @@ impl Simulation {
         let link = script.pick(&[0, 1, 2]);
         let side = script.pick(&SIDES);
         let now = self.now;
-        let reason = script.pick(&[CloseReason::Recycled, CloseReason::Fenced, CloseReason::Shutdown]);
-        let Some(key) = self.pipe_to(link, side).map(|pipe| pipe.key) else { return };
+        let reason = script.pick(&[
+            CloseReason::Recycled,
+            CloseReason::Fenced,
+            CloseReason::Shutdown,
+        ]);
+        let Some(key) = self.pipe_to(link, side).map(|pipe| pipe.key) else {
+            return;
+        };
         self.all_may_fail |= !reason.allows_resume();
-        self.endpoint(side).with_tunnel(key, now, |tunnel| tunnel.close(reason, "as the script says"));
+        self.endpoint(side).with_tunnel(key, now, |tunnel| {
+            tunnel.close(reason, "as the script says")
+        });
     }
 
     /// Makes one side detect a broken connection. Bytes that it has already sent may still arrive.
     fn lose_connection(&mut self, link: usize, side: Side) {
         let now = self.now;
-        let Some(pipe) = self.pipe_to(link, side) else { return };
+        let Some(pipe) = self.pipe_to(link, side) else {
+            return;
+        };
         pipe.sever();
         let key = pipe.key;
-        self.endpoint(side)
-            .with_tunnel(key, now, |tunnel| tunnel.handle_connection_lost("the connection broke"));
+        self.endpoint(side).with_tunnel(key, now, |tunnel| {
+            tunnel.handle_connection_lost("the connection broke")
+        });
         if let Some(pipe) = self.pipe_to(link, side.other()) {
             pipe.broken = true;
         }
@@ -294,10 +347,20 @@ impl Simulation {
 
     /// Delivers up to `max` bytes to `side`. Returns whether anything was sent or delivered.
     fn deliver(&mut self, link: usize, side: Side, max: usize) -> bool {
-        let Some(Link { gateway, agent }) = &mut self.links[link] else { return false };
+        let Some(Link { gateway, agent }) = &mut self.links[link] else {
+            return false;
+        };
         match side {
-            Side::Gateway => gateway.deliver(&mut self.agent, agent.key, &mut self.gateway, max, self.now),
-            Side::Agent => agent.deliver(&mut self.gateway, gateway.key, &mut self.agent, max, self.now),
+            Side::Gateway => {
+                gateway.deliver(&mut self.agent, agent.key, &mut self.gateway, max, self.now)
+            }
+            Side::Agent => agent.deliver(
+                &mut self.gateway,
+                gateway.key,
+                &mut self.agent,
+                max,
+                self.now,
+            ),
         }
     }
 
@@ -344,21 +407,36 @@ impl Simulation {
                     "session {session} was offered twice"
                 );
             }
-            TunnelEvent::Opened { session, result: OpenResult::Ok, .. } => {
+            TunnelEvent::Opened {
+                session,
+                result: OpenResult::Ok,
+                ..
+            } => {
                 let before = std::mem::replace(&mut self.session(session).opened, true);
                 assert!(!before, "session {session} was opened twice");
             }
             TunnelEvent::Opened { session, .. } => {
-                assert!(!self.session(session).opened, "session {session} was opened before");
+                assert!(
+                    !self.session(session).opened,
+                    "session {session} was opened before"
+                );
                 self.session(session).may_fail = true;
                 self.gateway.open_sessions.remove(&session);
             }
-            TunnelEvent::Reset { session, reason, detail, .. } => {
+            TunnelEvent::Reset {
+                session,
+                reason,
+                detail,
+                ..
+            } => {
                 let is_complete = self.is_complete(side, session);
                 let all_may_fail = self.all_may_fail;
                 let state = self.session(session);
                 let may_fail = all_may_fail || state.may_fail || !state.opened || is_complete;
-                assert!(may_fail, "session {session} at {side:?}: {reason}: {detail}");
+                assert!(
+                    may_fail,
+                    "session {session} at {side:?}: {reason}: {detail}"
+                );
                 state.may_fail |= !is_complete;
                 let endpoint = self.endpoint(side);
                 if endpoint.incoming_sessions.remove(&session)
@@ -384,7 +462,10 @@ impl Simulation {
 
     /// Repairs the network, finishes every session, and checks that all data arrived.
     fn heal_and_finish_sessions(&mut self) {
-        for link in (0..LINKS).filter(|link| !self.is_link_healthy(*link)).collect::<Vec<_>>() {
+        for link in (0..LINKS)
+            .filter(|link| !self.is_link_healthy(*link))
+            .collect::<Vec<_>>()
+        {
             self.lose_connection(link, Side::Gateway);
             self.lose_connection(link, Side::Agent);
         }
@@ -423,7 +504,10 @@ impl Simulation {
                 assert!(is_complete || may_fail, "session {id}: {session:?}");
             }
         }
-        assert_eq!((self.gateway.leak_counters(), self.agent.leak_counters()), ([0; 5], [0; 5]));
+        assert_eq!(
+            (self.gateway.leak_counters(), self.agent.leak_counters()),
+            ([0; 5], [0; 5])
+        );
     }
 
     /// Breaks all tunnels, and checks that no state remains.
@@ -440,10 +524,12 @@ impl Simulation {
     }
 
     fn is_link_healthy(&self, link: usize) -> bool {
-        self.links[link].as_ref().is_some_and(|Link { gateway, agent }| {
-            let unbroken = !gateway.broken && !agent.broken;
-            unbroken && is_alive(&self.gateway, gateway.key) && is_alive(&self.agent, agent.key)
-        })
+        self.links[link]
+            .as_ref()
+            .is_some_and(|Link { gateway, agent }| {
+                let unbroken = !gateway.broken && !agent.broken;
+                unbroken && is_alive(&self.gateway, gateway.key) && is_alive(&self.agent, agent.key)
+            })
     }
 
     /// Whether this side has sent and received everything.
@@ -454,7 +540,10 @@ impl Simulation {
     /// Picks a side, and one of the sessions that its application holds.
     fn pick_open_session(&mut self, script: &mut Script<'_>) -> Option<(Side, u64)> {
         let side = script.pick(&SIDES);
-        Some((side, pick_id(&self.endpoint(side).open_sessions, script.byte())?))
+        Some((
+            side,
+            pick_id(&self.endpoint(side).open_sessions, script.byte())?,
+        ))
     }
 
     fn endpoint(&mut self, side: Side) -> &mut Endpoint {
@@ -473,7 +562,9 @@ impl Simulation {
     }
 
     fn session(&mut self, id: u64) -> &mut Session {
-        self.sessions.get_mut(&id).expect("a session that was opened")
+        self.sessions
+            .get_mut(&id)
+            .expect("a session that was opened")
     }
 
     /// Returns the direction of the session in which `side` writes.

@@ -14,7 +14,9 @@ impl Script<'_> {
     }
 
     pub(crate) fn byte(&mut self) -> u8 {
-        let Some((first, rest)) = self.0.split_first() else { return 0 };
+        let Some((first, rest)) = self.0.split_first() else {
+            return 0;
+        };
         self.0 = rest;
         *first
     }
@@ -34,7 +36,9 @@ impl Script<'_> {
 pub(crate) fn payload_pattern(stream_id: u64, offset: u64, len: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static STREAM: LazyLock<Bytes> = LazyLock::new(|| {
-        let bytes: Bytes = (0..PERIOD).map(|at| (at ^ (at >> 8).wrapping_mul(31)) as u8).collect();
+        let bytes: Bytes = (0..PERIOD)
+            .map(|at| (at ^ (at >> 8).wrapping_mul(31)) as u8)
+            .collect();
         bytes.repeat(3).into()
     });
     let start = (offset as usize).wrapping_add(stream_id as usize * 7919) % PERIOD;

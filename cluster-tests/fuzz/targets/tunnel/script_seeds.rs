@@ -12,35 +12,134 @@ const DELIVER_ALL: [u8; 1] = [20];
 pub(crate) fn machine_seeds() -> Vec<Seed> {
     let opened = [&open(0)[..], &DELIVER_ALL, &ACCEPT, &DELIVER_ALL].concat();
     let written = [&opened[..], &write(GATEWAY, 5), &write(AGENT, 4)].concat();
-    let finished =
-        [&finish(GATEWAY)[..], &finish(AGENT), &DELIVER_ALL, &read(GATEWAY), &read(AGENT)].concat();
+    let finished = [
+        &finish(GATEWAY)[..],
+        &finish(AGENT),
+        &DELIVER_ALL,
+        &read(GATEWAY),
+        &read(AGENT),
+    ]
+    .concat();
     let lost = [lose_connection(0, GATEWAY), lose_connection(0, AGENT)].concat();
     let reconnected = [&connect(1)[..], &DELIVER_ALL].concat();
     // The first ping takes 100 ms, and then each window is read at once.
-    let round = [&write(AGENT, 7)[..], &DELIVER_ALL, &read(GATEWAY), &DELIVER_ALL].concat();
-    let grown = [&deliver(0, AGENT, 7)[..], &advance_time(2), &opened, &round.repeat(8)].concat();
+    let round = [
+        &write(AGENT, 7)[..],
+        &DELIVER_ALL,
+        &read(GATEWAY),
+        &DELIVER_ALL,
+    ]
+    .concat();
+    let grown = [
+        &deliver(0, AGENT, 7)[..],
+        &advance_time(2),
+        &opened,
+        &round.repeat(8),
+    ]
+    .concat();
     let scripts: Vec<(&str, Vec<u8>)> = vec![
         ("nothing", vec![]),
         ("open-and-answer", opened.clone()),
-        ("open-and-refuse", [&open(0)[..], &DELIVER_ALL, &[3, 7, 0]].concat()),
-        ("whole-life", [&written[..], &DELIVER_ALL, &finished, &release(AGENT), &release(GATEWAY)].concat()),
+        (
+            "open-and-refuse",
+            [&open(0)[..], &DELIVER_ALL, &[3, 7, 0]].concat(),
+        ),
+        (
+            "whole-life",
+            [
+                &written[..],
+                &DELIVER_ALL,
+                &finished,
+                &release(AGENT),
+                &release(GATEWAY),
+            ]
+            .concat(),
+        ),
         (
             "half-close",
-            [&opened[..], &finish(GATEWAY), &DELIVER_ALL, &write(AGENT, 5), &DELIVER_ALL].concat(),
+            [
+                &opened[..],
+                &finish(GATEWAY),
+                &DELIVER_ALL,
+                &write(AGENT, 5),
+                &DELIVER_ALL,
+            ]
+            .concat(),
         ),
-        ("reset", [&written[..], &[30, AGENT, 0], &DELIVER_ALL].concat()),
+        (
+            "reset",
+            [&written[..], &[30, AGENT, 0], &DELIVER_ALL].concat(),
+        ),
         (
             "slow-reader",
-            [&opened[..], &write(GATEWAY, 7), &DELIVER_ALL, &write(GATEWAY, 7), &DELIVER_ALL].concat(),
+            [
+                &opened[..],
+                &write(GATEWAY, 7),
+                &DELIVER_ALL,
+                &write(GATEWAY, 7),
+                &DELIVER_ALL,
+            ]
+            .concat(),
         ),
-        ("two-tunnels", [&connect(1)[..], &open(1), &opened, &write(GATEWAY, 5)].concat()),
-        ("lost-and-resumed", [&written[..], &DELIVER_ALL, &lost, &reconnected].concat()),
-        ("lost-in-flight", [&written[..], &deliver(0, AGENT, 4), &lost, &reconnected, &read(AGENT)].concat()),
-        ("moved-at-once", [&connect(1)[..], &written, &lost, &DELIVER_ALL].concat()),
-        ("half-open", [&connect(1)[..], &written, &lose_connection(0, AGENT), &DELIVER_ALL].concat()),
-        ("open-lost", [&open(0)[..], &write(GATEWAY, 3), &lost, &reconnected, &ACCEPT].concat()),
-        ("answer-lost", [&open(0)[..], &DELIVER_ALL, &ACCEPT, &lost, &reconnected].concat()),
-        ("fin-lost", [&opened[..], &finish(GATEWAY), &deliver(0, AGENT, 1), &lost, &reconnected].concat()),
+        (
+            "two-tunnels",
+            [&connect(1)[..], &open(1), &opened, &write(GATEWAY, 5)].concat(),
+        ),
+        (
+            "lost-and-resumed",
+            [&written[..], &DELIVER_ALL, &lost, &reconnected].concat(),
+        ),
+        (
+            "lost-in-flight",
+            [
+                &written[..],
+                &deliver(0, AGENT, 4),
+                &lost,
+                &reconnected,
+                &read(AGENT),
+            ]
+            .concat(),
+        ),
+        (
+            "moved-at-once",
+            [&connect(1)[..], &written, &lost, &DELIVER_ALL].concat(),
+        ),
+        (
+            "half-open",
+            [
+                &connect(1)[..],
+                &written,
+                &lose_connection(0, AGENT),
+                &DELIVER_ALL,
+            ]
+            .concat(),
+        ),
+        (
+            "open-lost",
+            [
+                &open(0)[..],
+                &write(GATEWAY, 3),
+                &lost,
+                &reconnected,
+                &ACCEPT,
+            ]
+            .concat(),
+        ),
+        (
+            "answer-lost",
+            [&open(0)[..], &DELIVER_ALL, &ACCEPT, &lost, &reconnected].concat(),
+        ),
+        (
+            "fin-lost",
+            [
+                &opened[..],
+                &finish(GATEWAY),
+                &deliver(0, AGENT, 1),
+                &lost,
+                &reconnected,
+            ]
+            .concat(),
+        ),
         (
             "black-hole",
             [
@@ -54,23 +153,64 @@ pub(crate) fn machine_seeds() -> Vec<Seed> {
             ]
             .concat(),
         ),
-        ("grown-and-moved", [&grown[..], &lost, &reconnected].concat()),
-        ("too-long-without", [&written[..], &lost, &advance_time(7), &connect(1), &DELIVER_ALL].concat()),
-        ("recycled", [&written[..], &connect(1), &[29, 0, GATEWAY, 0], &DELIVER_ALL].concat()),
-        ("shut-down", [&written[..], &[29, 0, AGENT, 2], &DELIVER_ALL].concat()),
+        (
+            "grown-and-moved",
+            [&grown[..], &lost, &reconnected].concat(),
+        ),
+        (
+            "too-long-without",
+            [
+                &written[..],
+                &lost,
+                &advance_time(7),
+                &connect(1),
+                &DELIVER_ALL,
+            ]
+            .concat(),
+        ),
+        (
+            "recycled",
+            [
+                &written[..],
+                &connect(1),
+                &[29, 0, GATEWAY, 0],
+                &DELIVER_ALL,
+            ]
+            .concat(),
+        ),
+        (
+            "shut-down",
+            [&written[..], &[29, 0, AGENT, 2], &DELIVER_ALL].concat(),
+        ),
         // The whole window is read while the session has no tunnel.
         (
             "read-while-parked",
-            [&opened[..], &write(GATEWAY, 7), &DELIVER_ALL, &lost, &read(AGENT), &reconnected].concat(),
+            [
+                &opened[..],
+                &write(GATEWAY, 7),
+                &DELIVER_ALL,
+                &lost,
+                &read(AGENT),
+                &reconnected,
+            ]
+            .concat(),
         ),
         // The session is reset before its resume frame is sent, and then the tunnel closes normally.
         (
             "reset-behind-a-resume",
-            [&opened[..], &lost, &connect(1), &[30, GATEWAY, 0, 29, 1, GATEWAY, 0], &DELIVER_ALL].concat(),
+            [
+                &opened[..],
+                &lost,
+                &connect(1),
+                &[30, GATEWAY, 0, 29, 1, GATEWAY, 0],
+                &DELIVER_ALL,
+            ]
+            .concat(),
         ),
     ];
     // Small windows and frames, a queue of several windows, and enough memory.
-    let named = |(name, script): (&str, Vec<u8>)| (name.to_owned(), [&[0, 0, 1, 0][..], &script].concat());
+    let named =
+        |(name, script): (&str, Vec<u8>)| (name.to_owned(), [&[0, 0, 1, 0][..], &script].concat());
     scripts.into_iter().map(named).collect()
 }
 
@@ -84,8 +224,17 @@ pub(crate) fn peer_seeds() -> Vec<Seed> {
         let start = [0, 0, 0, role];
         // The agent receives an open, the gateway sends one itself.
         let open = match role {
-            0 => [&frame(FrameType::Open)[..], &[0, 18, FIRST, 0, DRAIN_OUTPUT]].concat(),
-            _ => [&[16, FIRST, FIRST, 0, DRAIN_OUTPUT][..], &frame(FrameType::OpenAck), &[0, 0]].concat(),
+            0 => [
+                &frame(FrameType::Open)[..],
+                &[0, 18, FIRST, 0, DRAIN_OUTPUT],
+            ]
+            .concat(),
+            _ => [
+                &[16, FIRST, FIRST, 0, DRAIN_OUTPUT][..],
+                &frame(FrameType::OpenAck),
+                &[0, 0],
+            ]
+            .concat(),
         };
         let live = [&start[..], &open].concat();
         for kind in FrameType::ALL {
@@ -94,16 +243,31 @@ pub(crate) fn peer_seeds() -> Vec<Seed> {
                 [&live[..], &frame(*kind), &[0; 6], &[DRAIN_OUTPUT]].concat(),
             ));
         }
-        let data =
-            [&frame(FrameType::Data)[..], &[0, 2, 20, FIRST, 2, DRAIN_OUTPUT, 22, FIRST, 3, DRAIN_OUTPUT]]
-                .concat();
+        let data = [
+            &frame(FrameType::Data)[..],
+            &[0, 2, 20, FIRST, 2, DRAIN_OUTPUT, 22, FIRST, 3, DRAIN_OUTPUT],
+        ]
+        .concat();
         seeds.push((
             format!("{name}-data-both-ways"),
             [&live[..], &data, &data, &[24, FIRST, DRAIN_OUTPUT]].concat(),
         ));
         let lost = [31, FIRST, 0, 30, 0];
-        for kind in [FrameType::Resume, FrameType::ResumeAck, FrameType::ResumeDone, FrameType::Abandon] {
-            let resumed = [&live[..], &data, &lost, &frame(kind), &[0; 6], &[DRAIN_OUTPUT]].concat();
+        for kind in [
+            FrameType::Resume,
+            FrameType::ResumeAck,
+            FrameType::ResumeDone,
+            FrameType::Abandon,
+        ] {
+            let resumed = [
+                &live[..],
+                &data,
+                &lost,
+                &frame(kind),
+                &[0; 6],
+                &[DRAIN_OUTPUT],
+            ]
+            .concat();
             seeds.push((format!("{name}-lost-then-{}", kind.as_str()), resumed));
         }
     }

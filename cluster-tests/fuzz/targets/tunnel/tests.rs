@@ -8,21 +8,31 @@ use proptest::{collection::vec, prelude::*};
 use super::{decoder_seeds, hostile_peer, machine};
 
 /// One line per seed: its name, then its bytes in base64.
-const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/baseline/tunnel.txt");
+const BASELINE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../upgrade/baseline/tunnel.txt"
+);
 
 /// The seeds contain an encoding of every frame type, and the targets check that decoding reverses encoding.
 /// So if the bytes are unchanged, this version and the baseline understand each other's frames.
 #[test]
 fn frame_encodings_match_upgrade_baseline() {
     let mut current = BTreeMap::new();
-    for (target, seeds) in [("frames", decoder_seeds::frames()), ("websocket", decoder_seeds::websocket())] {
+    for (target, seeds) in [
+        ("frames", decoder_seeds::frames()),
+        ("websocket", decoder_seeds::websocket()),
+    ] {
         for (name, bytes) in seeds {
-            let duplicate = current.insert(format!("{target}/{name}"), BASE64_STANDARD.encode(bytes));
+            let duplicate =
+                current.insert(format!("{target}/{name}"), BASE64_STANDARD.encode(bytes));
             assert!(duplicate.is_none(), "two {target} seeds are named {name}");
         }
     }
     if env::var_os("WARREN_REPIN").is_some() {
-        let lines: Vec<_> = current.iter().map(|(name, bytes)| format!("{name} {bytes}\n")).collect();
+        let lines: Vec<_> = current
+            .iter()
+            .map(|(name, bytes)| format!("{name} {bytes}\n"))
+            .collect();
         fs::write(BASELINE, lines.concat()).unwrap();
     }
     let baseline = fs::read_to_string(BASELINE).unwrap();

@@ -17,19 +17,34 @@ const MAX_MESSAGE_BYTES: usize = 1000;
 /// [1: decode as the client] [chunk lengths, then the stream]
 /// ```
 pub(crate) fn check(input: &[u8]) {
-    let Some((side, rest)) = input.split_first() else { return };
-    let side = if side & 1 == 1 { WebSocketSide::Client } else { WebSocketSide::Server };
+    let Some((side, rest)) = input.split_first() else {
+        return;
+    };
+    let side = if side & 1 == 1 {
+        WebSocketSide::Client
+    } else {
+        WebSocketSide::Server
+    };
     let (stream, chunks) = split_into_chunks(rest);
     let (items, error) = decode(side, [stream]);
     assert_eq!((items.clone(), error), decode(side, chunks));
 
-    for (from, to) in
-        [(WebSocketSide::Client, WebSocketSide::Server), (WebSocketSide::Server, WebSocketSide::Client)]
-    {
-        let keys: &[u32] = if from == WebSocketSide::Client { &[0, 0x8001_ff07] } else { &[0] };
+    for (from, to) in [
+        (WebSocketSide::Client, WebSocketSide::Server),
+        (WebSocketSide::Server, WebSocketSide::Client),
+    ] {
+        let keys: &[u32] = if from == WebSocketSide::Client {
+            &[0, 0x8001_ff07]
+        } else {
+            &[0]
+        };
         for key in keys {
             let wire = encode_all(from, *key, &items);
-            assert_eq!(decode(to, wire.chunks(7)), (items.clone(), None), "{from:?}, key {key:#x}");
+            assert_eq!(
+                decode(to, wire.chunks(7)),
+                (items.clone(), None),
+                "{from:?}, key {key:#x}"
+            );
         }
     }
 }
@@ -87,5 +102,10 @@ fn write_frame(side: WebSocketSide, key: u32, opcode: Opcode, payload: &[u8], ou
         out.truncate(header);
         out.put_u32(key);
     }
-    out.extend(payload.iter().zip(key.to_be_bytes().iter().cycle()).map(|(byte, key)| byte ^ key));
+    out.extend(
+        payload
+            .iter()
+            .zip(key.to_be_bytes().iter().cycle())
+            .map(|(byte, key)| byte ^ key),
+    );
 }

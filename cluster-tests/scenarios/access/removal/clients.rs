@@ -10,8 +10,8 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    AgentProcess, ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Site, SqlServer, eventually, http,
-    mysql_client, poll_until,
+    AgentProcess, ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Site, SqlServer, eventually,
+    http, mysql_client, poll_until,
     requirements::{Requirement, require},
     servers::http_app,
 };
@@ -94,7 +94,10 @@ impl ResourceType {
 
     /// Whether the agent logs in with the site's secret.
     pub(super) const fn is_login(self) -> bool {
-        matches!(self, Self::Postgres | Self::Mysql | Self::SqlServer | Self::Ldap)
+        matches!(
+            self,
+            Self::Postgres | Self::Mysql | Self::SqlServer | Self::Ldap
+        )
     }
 
     /// Whether the agent serves it itself, without a target.
@@ -109,16 +112,36 @@ impl ResourceType {
 
 impl Cell {
     pub(super) fn all() -> impl Iterator<Item = Self> {
-        let entries =
-            [EntryPoint::ResourcePort, EntryPoint::HostName, EntryPoint::DedicatedPort, EntryPoint::Connect];
-        let pairs = ResourceType::ALL.into_iter().flat_map(move |kind| entries.map(|entry| (kind, entry)));
+        let entries = [
+            EntryPoint::ResourcePort,
+            EntryPoint::HostName,
+            EntryPoint::DedicatedPort,
+            EntryPoint::Connect,
+        ];
+        let pairs = ResourceType::ALL
+            .into_iter()
+            .flat_map(move |kind| entries.map(|entry| (kind, entry)));
         // A MySQL server speaks first, so it has no host name. `ldapsearch` can only send one that it can resolve.
-        let pairs = pairs
-            .filter(|pair| !matches!(pair, (ResourceType::Mysql | ResourceType::Ldap, EntryPoint::HostName)));
-        let cells = pairs.flat_map(|(kind, entry)| [0, 1].map(|gateway| Self { kind, entry, gateway }));
+        let pairs = pairs.filter(|pair| {
+            !matches!(
+                pair,
+                (
+                    ResourceType::Mysql | ResourceType::Ldap,
+                    EntryPoint::HostName
+                )
+            )
+        });
+        let cells = pairs.flat_map(|(kind, entry)| {
+            [0, 1].map(|gateway| Self {
+                kind,
+                entry,
+                gateway,
+            })
+        });
         // Each cell is a process. The later types share their paths with the first four, and alternate between the gateways.
         cells.filter(|cell| {
-            (cell.kind as usize) < 4 || (cell.kind as usize + cell.entry as usize) % 2 == cell.gateway
+            (cell.kind as usize) < 4
+                || (cell.kind as usize + cell.entry as usize) % 2 == cell.gateway
         })
     }
 
@@ -159,8 +182,16 @@ impl Fixture {
         mariadb.sql(&format!("CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'"));
 
         let store = postgres.create_database("warren");
-        let key = postgres.data_dir().with_file_name("operator.key").display().to_string();
-        let config = postgres.data_dir().with_file_name("gateway.yaml").display().to_string();
+        let key = postgres
+            .data_dir()
+            .with_file_name("operator.key")
+            .display()
+            .to_string();
+        let config = postgres
+            .data_dir()
+            .with_file_name("gateway.yaml")
+            .display()
+            .to_string();
         fs::write(
             &config,
             "{trust_source_networks: true, domain: apps.example.com, agent_wait_timeout: 100ms}",
@@ -221,12 +252,24 @@ impl Fixture {
     }
 
     pub(super) fn run_at_agent(&self, verb: &str) {
-        self.run(&["agent", verb, "--data-dir", self.agent.data_dir().to_str().unwrap()]);
+        self.run(&[
+            "agent",
+            verb,
+            "--data-dir",
+            self.agent.data_dir().to_str().unwrap(),
+        ]);
     }
 
     pub(super) fn for_each_caller(&self, command: &[&str], flags: &[&str]) {
         for name in ["token", "port"] {
-            self.run(&[command, &[&format!("acme/{name}-{}", self.generation)], flags].concat());
+            self.run(
+                &[
+                    command,
+                    &[&format!("acme/{name}-{}", self.generation)],
+                    flags,
+                ]
+                .concat(),
+            );
         }
     }
 
@@ -256,10 +299,36 @@ impl Fixture {
         let existing = self.site.run_json(&["resources", "list", "--group", PLANT]);
         let create = |name: &str, flags: &[&str]| {
             let is_tcp = matches!(flags, ["--target", _]);
-            let callers = if is_tcp { network.to_owned() } else { format!("token,{network}") };
-            let exists = existing.as_array().unwrap().iter().any(|resource| resource["name"] == name);
-            let (verb, flags) = if exists { ("update", &[][..]) } else { ("create", flags) };
-            self.run(&[&["resources", verb, name, "--group", PLANT, "--callers", &callers], flags].concat());
+            let callers = if is_tcp {
+                network.to_owned()
+            } else {
+                format!("token,{network}")
+            };
+            let exists = existing
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|resource| resource["name"] == name);
+            let (verb, flags) = if exists {
+                ("update", &[][..])
+            } else {
+                ("create", flags)
+            };
+            self.run(
+                &[
+                    &[
+                        "resources",
+                        verb,
+                        name,
+                        "--group",
+                        PLANT,
+                        "--callers",
+                        &callers,
+                    ],
+                    flags,
+                ]
+                .concat(),
+            );
         };
         let app = self.app.to_string();
         let local = |port: u16| format!("127.0.0.1:{port}");
@@ -269,9 +338,17 @@ impl Fixture {
         create("http", &["--target", &app, "--http", "on"]);
         create(
             "postgres",
-            &["--target", &local(self.postgres.port()), "--postgres", &format!("{login},database=postgres")],
+            &[
+                "--target",
+                &local(self.postgres.port()),
+                "--postgres",
+                &format!("{login},database=postgres"),
+            ],
         );
-        create("mysql", &["--target", &local(self.mariadb.port()), "--mysql", login]);
+        create(
+            "mysql",
+            &["--target", &local(self.mariadb.port()), "--mysql", login],
+        );
         create(
             "sqlserver",
             &[
@@ -293,11 +370,19 @@ impl Fixture {
         create("folder", &["--folder", "drop"]);
         create("bucket", &["--folder", "drop"]);
         create("commands", &["--commands", "tools"]);
-        let mut document = self.site.run_json(&["config", "get", "--group", PLANT])["config"].take();
+        let mut document =
+            self.site.run_json(&["config", "get", "--group", PLANT])["config"].take();
         document.as_object_mut().unwrap().remove("destinations");
         let file = self.site.path("config.json");
         fs::write(&file, merge(document, changes)).unwrap();
-        self.run(&["config", "set", "--group", PLANT, "--file", file.to_str().unwrap()]);
+        self.run(&[
+            "config",
+            "set",
+            "--group",
+            PLANT,
+            "--file",
+            file.to_str().unwrap(),
+        ]);
     }
 
     pub(super) fn reset_config(&mut self) {
@@ -311,8 +396,14 @@ impl Fixture {
         let create = |name: &str, flags: &[&str]| {
             let name = format!("{name}-{}", self.generation);
             let allow: Vec<_> = paths.iter().flat_map(|path| ["--allow", path]).collect();
-            self.site
-                .run_json(&[&["callers", "create", &name, "--customer", "acme"], &allow[..], flags].concat())
+            self.site.run_json(
+                &[
+                    &["callers", "create", &name, "--customer", "acme"],
+                    &allow[..],
+                    flags,
+                ]
+                .concat(),
+            )
         };
         let token = create("token", &[])["token"].as_str().unwrap().to_owned();
         let dedicated = create("port", &["--dedicated-port"]);
@@ -329,16 +420,30 @@ impl Fixture {
     /// Starts `warren connect` for each gateway, unless it runs. It exits when its token is refused.
     fn ensure_connects(&mut self) {
         if !self.connects.is_empty()
-            && self.connects.iter_mut().all(|connect| connect.exit_status().is_none())
+            && self
+                .connects
+                .iter_mut()
+                .all(|connect| connect.exit_status().is_none())
         {
             return;
         }
         self.connects.clear();
         self.connect_addresses.clear();
-        for (number, url) in [self.site.url(), self.second.url.clone()].into_iter().enumerate() {
-            let mut args = ["connect", "--api", &url, "--ca", &self.site.ca_path(), "--token", &self.token]
-                .map(String::from)
-                .to_vec();
+        for (number, url) in [self.site.url(), self.second.url.clone()]
+            .into_iter()
+            .enumerate()
+        {
+            let mut args = [
+                "connect",
+                "--api",
+                &url,
+                "--ca",
+                &self.site.ca_path(),
+                "--token",
+                &self.token,
+            ]
+            .map(String::from)
+            .to_vec();
             args.extend(
                 ResourceType::ALL
                     .iter()
@@ -348,7 +453,11 @@ impl Fixture {
             let mut connect = Process::start("connect", &dir, &args, &LaunchEnv::background_job());
             let ready = connect.wait_ready();
             self.connect_addresses.push(std::array::from_fn(|index| {
-                ready["endpoints"][index]["listen"].as_str().unwrap().parse().unwrap()
+                ready["endpoints"][index]["listen"]
+                    .as_str()
+                    .unwrap()
+                    .parse()
+                    .unwrap()
             }));
             self.connects.push(connect);
         }
@@ -357,14 +466,22 @@ impl Fixture {
     /// Starts a client for each cell that has none, and waits until the agent carries all of their sessions.
     pub(super) fn fill_with_open_sessions(&mut self, open: &mut [Option<Client>]) {
         self.ensure_connects();
-        let missing: Vec<_> = Cell::all().enumerate().filter(|(index, _)| open[*index].is_none()).collect();
+        let missing: Vec<_> = Cell::all()
+            .enumerate()
+            .filter(|(index, _)| open[*index].is_none())
+            .collect();
         eventually("every session is open", TIMEOUT, || {
             // A client fails until health checks have noticed that access is back.
             for (index, cell) in &missing {
                 if open[*index].as_mut().is_none_or(Client::has_ended) {
                     let mut command = self.command(*cell, true);
-                    open[*index] =
-                        Some(Client(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()));
+                    open[*index] = Some(Client(
+                        command
+                            .stdout(Stdio::null())
+                            .stderr(Stdio::null())
+                            .spawn()
+                            .unwrap(),
+                    ));
                 }
             }
             self.has_sessions(open.len()).then_some(())
@@ -375,7 +492,8 @@ impl Fixture {
     pub(super) fn has_sessions(&self, count: usize) -> bool {
         let metrics = self.agent_metrics;
         let differs = || {
-            (http::sum_samples(&http::metrics(metrics), "warren_agent_sessions", "") as usize != count)
+            (http::sum_samples(&http::metrics(metrics), "warren_agent_sessions", "") as usize
+                != count)
                 .then_some(())
         };
         poll_until(Duration::from_millis(200), differs).is_none()
@@ -383,7 +501,10 @@ impl Fixture {
 
     /// Makes one short request. Returns what the client printed if that fails.
     pub(super) fn try_once(&mut self, cell: Cell) -> Result<String, String> {
-        let output = self.command(cell, false).output().map_err(|error| error.to_string())?;
+        let output = self
+            .command(cell, false)
+            .output()
+            .map_err(|error| error.to_string())?;
         stdout_or_stderr(&output).map_err(|error| error + &String::from_utf8_lossy(&output.stdout))
     }
 
@@ -392,9 +513,13 @@ impl Fixture {
         let (host, address) = self.locate(cell, &name);
         let is_dedicated = cell.entry == EntryPoint::DedicatedPort;
         // What the site provides needs a token on a dedicated port too.
-        let has_token =
-            cell.can_carry_reason() || is_dedicated && (cell.kind.is_login() || cell.kind.is_local());
-        let token = if is_dedicated { self.dedicated["token"].as_str().unwrap() } else { &self.token };
+        let has_token = cell.can_carry_reason()
+            || is_dedicated && (cell.kind.is_login() || cell.kind.is_local());
+        let token = if is_dedicated {
+            self.dedicated["token"].as_str().unwrap()
+        } else {
+            &self.token
+        };
         let mut command;
         match cell.kind {
             ResourceType::Tcp
@@ -402,24 +527,46 @@ impl Fixture {
             | ResourceType::Folder
             | ResourceType::Bucket
             | ResourceType::Commands => {
-                let scheme = if has_token || cell.entry == EntryPoint::HostName { "https" } else { "http" };
-                let bucket = if cell.kind == ResourceType::Bucket { "bucket/" } else { "" };
+                let scheme = if has_token || cell.entry == EntryPoint::HostName {
+                    "https"
+                } else {
+                    "http"
+                };
+                let bucket = if cell.kind == ResourceType::Bucket {
+                    "bucket/"
+                } else {
+                    ""
+                };
                 let url = format!(
                     "{scheme}://{host}:{}/{bucket}{}",
                     address.port(),
                     if waits { "never" } else { "quick" }
                 );
                 command = Command::new("curl");
-                command.args(["-sSk", "--noproxy", "*", "--http1.1", "--fail-with-body", &url]);
+                command.args([
+                    "-sSk",
+                    "--noproxy",
+                    "*",
+                    "--http1.1",
+                    "--fail-with-body",
+                    &url,
+                ]);
                 command.args(["--connect-to", &format!("::{address}")]);
                 if cell.kind == ResourceType::Commands {
                     command.arg("-XPOST");
                 } else if cell.kind.is_local() {
                     // An upload that lacks its last byte.
-                    command.args(["-XPUT", "-dx"]).args(waits.then_some("-HContent-Length: 2"));
+                    command
+                        .args(["-XPUT", "-dx"])
+                        .args(waits.then_some("-HContent-Length: 2"));
                 }
                 if cell.kind == ResourceType::Bucket {
-                    command.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &self.s3_keys[token]]);
+                    command.args([
+                        "--aws-sigv4",
+                        "aws:amz:us-east-1:s3",
+                        "--user",
+                        &self.s3_keys[token],
+                    ]);
                     command.arg("-Hx-amz-content-sha256: UNSIGNED-PAYLOAD");
                 } else if has_token {
                     command.args(["--oauth2-bearer", token]);
@@ -428,27 +575,50 @@ impl Fixture {
             ResourceType::SqlServer => {
                 let script = self.site.path(&format!("{waits}.sql"));
                 if !script.exists() {
-                    fs::write(&script, if waits { "WAITFOR DELAY '00:15'\ngo\n" } else { "SELECT 1\ngo\n" })
-                        .unwrap();
+                    fs::write(
+                        &script,
+                        if waits {
+                            "WAITFOR DELAY '00:15'\ngo\n"
+                        } else {
+                            "SELECT 1\ngo\n"
+                        },
+                    )
+                    .unwrap();
                 }
                 command = Command::new("tsql");
-                command.env("TDSVER", "7.4").args(["-U", "etl", "-P", token, "-o", "fhq"]);
-                command.args(["-H", &address.ip().to_string(), "-p", &address.port().to_string()]);
+                command
+                    .env("TDSVER", "7.4")
+                    .args(["-U", "etl", "-P", token, "-o", "fhq"]);
+                command.args([
+                    "-H",
+                    &address.ip().to_string(),
+                    "-p",
+                    &address.port().to_string(),
+                ]);
                 command.stdin(File::open(script).unwrap());
                 return command;
             }
             ResourceType::Ldap => {
                 let url = format!("{}://{address}", if has_token { "ldaps" } else { "ldap" });
                 command = Command::new("ldapsearch");
-                command.env("LDAPTLS_REQCERT", "never").args(["-x", "-H", &url, "-D", "cn=etl", "-w", token]);
+                command
+                    .env("LDAPTLS_REQCERT", "never")
+                    .args(["-x", "-H", &url, "-D", "cn=etl", "-w", token]);
                 // A persistent search (RFC 4533).
-                command.args(waits.then_some("-Esync=rp")).args(["-b", "dc=corp", "(cn=user1)"]);
+                command
+                    .args(waits.then_some("-Esync=rp"))
+                    .args(["-b", "dc=corp", "(cn=user1)"]);
             }
             ResourceType::Postgres => {
                 command = Command::new(self.postgres.tool_path("psql"));
-                command
-                    .env("PGPASSWORD", token)
-                    .args(["-Xwc", if waits { "SELECT pg_sleep(900)" } else { "SELECT 1" }]);
+                command.env("PGPASSWORD", token).args([
+                    "-Xwc",
+                    if waits {
+                        "SELECT pg_sleep(900)"
+                    } else {
+                        "SELECT 1"
+                    },
+                ]);
                 let tls = if has_token { "require" } else { "disable" };
                 command.arg(format!(
                     "host={host} hostaddr={} port={} user=etl dbname=postgres sslmode={tls}",
@@ -458,7 +628,11 @@ impl Fixture {
             }
             ResourceType::Mysql => {
                 command = mysql_client(&[
-                    if has_token { "--skip-ssl-verify-server-cert" } else { "--skip-ssl" },
+                    if has_token {
+                        "--skip-ssl-verify-server-cert"
+                    } else {
+                        "--skip-ssl"
+                    },
                     "--user=etl",
                 ]);
                 command.args([
@@ -466,7 +640,14 @@ impl Fixture {
                     format!("--port={}", address.port()),
                     format!("--password={token}"),
                 ]);
-                command.args(["-e", if waits { "SELECT sleep(900)" } else { "SELECT 1" }]);
+                command.args([
+                    "-e",
+                    if waits {
+                        "SELECT sleep(900)"
+                    } else {
+                        "SELECT 1"
+                    },
+                ]);
             }
         }
         command.stdin(Stdio::null());
@@ -476,7 +657,12 @@ impl Fixture {
     /// Returns the host name that the client presents, and the address that it connects to.
     fn locate(&mut self, cell: Cell, name: &str) -> (String, SocketAddr) {
         let find = |list: &Value, key: &str, value: &str| {
-            list.as_array().unwrap().iter().find(|item| item[key] == value).unwrap().clone()
+            list.as_array()
+                .unwrap()
+                .iter()
+                .find(|item| item[key] == value)
+                .unwrap()
+                .clone()
         };
         let resource = find(&self.resources, "name", name);
         let path = format!("{PLANT}/{name}");
@@ -485,15 +671,32 @@ impl Fixture {
         let address = match cell.entry {
             EntryPoint::ResourcePort => at_gateway(parse(&resource["listen"]).port()),
             EntryPoint::DedicatedPort => at_gateway(
-                find(&self.dedicated["endpoints"], "resource", &path)["port"].as_u64().unwrap() as u16,
+                find(&self.dedicated["endpoints"], "resource", &path)["port"]
+                    .as_u64()
+                    .unwrap() as u16,
             ),
             EntryPoint::Connect => {
-                let index = ResourceType::ALL.iter().position(|kind| *kind == cell.kind).unwrap();
+                let index = ResourceType::ALL
+                    .iter()
+                    .position(|kind| *kind == cell.kind)
+                    .unwrap();
                 self.connect_addresses[cell.gateway][index]
             }
             EntryPoint::HostName => {
-                let address = [self.site.listen_addr(), self.second.process.address("listen")][cell.gateway];
-                return (resource["host"].as_str().unwrap().split(':').next().unwrap().to_owned(), address);
+                let address = [
+                    self.site.listen_addr(),
+                    self.second.process.address("listen"),
+                ][cell.gateway];
+                return (
+                    resource["host"]
+                        .as_str()
+                        .unwrap()
+                        .split(':')
+                        .next()
+                        .unwrap()
+                        .to_owned(),
+                    address,
+                );
             }
         };
         (address.ip().to_string(), address)
@@ -502,6 +705,9 @@ impl Fixture {
 
 /// Returns `object` as text, with the keys of `changes` replaced.
 fn merge(mut object: Value, mut changes: Value) -> String {
-    object.as_object_mut().unwrap().append(changes.as_object_mut().unwrap());
+    object
+        .as_object_mut()
+        .unwrap()
+        .append(changes.as_object_mut().unwrap());
     object.to_string()
 }

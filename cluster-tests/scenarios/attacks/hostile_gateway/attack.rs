@@ -11,8 +11,8 @@ use warren_tunnel::{PendingOpen, SessionStream};
 use super::{
     Outputs, Plan,
     cases::{
-        Address, Case, Host, Identity, Method, NEIGHBOR_HOST, Protocol, ResourceTls, Server, TokenUrl,
-        Trigger, label,
+        Address, Case, Host, Identity, Method, NEIGHBOR_HOST, Protocol, ResourceTls, Server,
+        TokenUrl, Trigger, label,
     },
     gateway::Gateway,
     secrets::{GATEWAY_BUNDLE, GATEWAY_PASSWORD, secret_name},
@@ -20,7 +20,10 @@ use super::{
 };
 
 /// `may_repeat` allows the agent to use a pooled connection.
-const HTTP1: HttpPreface = HttpPreface { is_http2: false, may_retry: true };
+const HTTP1: HttpPreface = HttpPreface {
+    is_http2: false,
+    may_retry: true,
+};
 
 /// Returns a config document with the resources of the given cases.
 pub(super) fn build_config(plan: &Plan, servers: &Servers, cases: &[usize]) -> Value {
@@ -42,7 +45,10 @@ pub(super) fn build_config(plan: &Plan, servers: &Servers, cases: &[usize]) -> V
 /// has a policy that the attacker wrote.
 fn has_decoy(case: &Case) -> bool {
     case.trigger == Trigger::Session
-        && matches!(case.method, Method::Basic | Method::Bearer | Method::Header | Method::OAuth)
+        && matches!(
+            case.method,
+            Method::Basic | Method::Bearer | Method::Header | Method::OAuth
+        )
         && matches!(case.tls, ResourceTls::Pin | ResourceTls::GatewayBundle)
 }
 
@@ -55,13 +61,17 @@ fn build_resource(plan: &Plan, servers: &Servers, index: usize) -> Value {
         Method::Basic => json!({"auth": {"basic": {"user": user, "password": secret}}}),
         Method::Ntlm => json!({"auth": {"ntlm": {"user": user, "password": secret}}}),
         Method::Bearer => json!({"auth": {"bearer": {"token": secret}}}),
-        Method::Header => json!({"auth": {"header": {"name": case.header.as_str(), "value": secret}}}),
+        Method::Header => {
+            json!({"auth": {"header": {"name": case.header.as_str(), "value": secret}}})
+        }
         Method::OAuth | Method::OAuthRejected => {
             let url = token_url(servers, case.secret.policy.token_server, case.token_url);
             json!({"auth": {"oauth": {"token_url": url, "client_id": user, "client_secret": secret}}})
         }
         // The agent rejects a config that has a client certificate without TLS.
-        Method::ClientCertificate if matches!(case.tls, ResourceTls::Unset | ResourceTls::Disable) => {
+        Method::ClientCertificate
+            if matches!(case.tls, ResourceTls::Unset | ResourceTls::Disable) =>
+        {
             json!({})
         }
         Method::ClientCertificate => json!({"client_certificate": secret}),
@@ -75,7 +85,9 @@ fn build_resource(plan: &Plan, servers: &Servers, index: usize) -> Value {
         ResourceTls::Pin => {
             Some(json!({"mode": "verify", "pin": plan.pki.fingerprint(case.server.identity)}))
         }
-        ResourceTls::GatewayBundle => Some(json!({"mode": "verify", "ca": {"secret": GATEWAY_BUNDLE}})),
+        ResourceTls::GatewayBundle => {
+            Some(json!({"mode": "verify", "ca": {"secret": GATEWAY_BUNDLE}}))
+        }
         ResourceTls::Canary => Some(json!({"mode": "verify", "ca": secret})),
     };
     if let Some(tls) = tls {
@@ -115,18 +127,41 @@ pub(super) fn token_url(servers: &Servers, identity: Identity, variant: TokenUrl
     };
     let is_https = (identity != Identity::NoTls) != (variant == TokenUrl::OtherScheme);
     let scheme = if is_https { "https" } else { "http" };
-    format!("{scheme}://{}{path}", servers.address(Server { protocol, address, identity }))
+    format!(
+        "{scheme}://{}{path}",
+        servers.address(Server {
+            protocol,
+            address,
+            identity
+        })
+    )
 }
 
 /// Triggers a case, and returns everything that the agent sent back.
-pub(super) async fn run_case(gateway: &Gateway, servers: &Servers, index: usize, case: &Case) -> Vec<u8> {
+pub(super) async fn run_case(
+    gateway: &Gateway,
+    servers: &Servers,
+    index: usize,
+    case: &Case,
+) -> Vec<u8> {
     let name = label(index);
-    let host = case.host.name().map_or_else(|| servers.address(case.server).to_string(), str::to_owned);
+    let host = case
+        .host
+        .name()
+        .map_or_else(|| servers.address(case.server).to_string(), str::to_owned);
     match (case.trigger, case.server.protocol) {
         (Trigger::HealthCheck, _) => gateway.probe(&name).await.into_bytes(),
-        (_, Protocol::Postgres) => exchange(gateway, &name, &Startup::new("caller").to_packet(), b"").await,
+        (_, Protocol::Postgres) => {
+            exchange(gateway, &name, &Startup::new("caller").to_packet(), b"").await
+        }
         (_, Protocol::Tds) => {
-            exchange(gateway, &name, &LoginRequest::for_application("caller").to_preface(), b"").await
+            exchange(
+                gateway,
+                &name,
+                &LoginRequest::for_application("caller").to_preface(),
+                b"",
+            )
+            .await
         }
         (_, Protocol::Mysql) => {
             let login = [
@@ -140,10 +175,14 @@ pub(super) async fn run_case(gateway: &Gateway, servers: &Servers, index: usize,
             for request in crafted_requests(&name, &host) {
                 received.extend(send_http1(gateway, &name, &request).await);
             }
-            for (method, authority, host) in
-                [("GET", NEIGHBOR_HOST, &*host), ("GET", &*host, NEIGHBOR_HOST), ("TRACE", &*host, &*host)]
-            {
-                let request = Request::builder().method(method).uri(format!("https://{authority}/{name}"));
+            for (method, authority, host) in [
+                ("GET", NEIGHBOR_HOST, &*host),
+                ("GET", &*host, NEIGHBOR_HOST),
+                ("TRACE", &*host, &*host),
+            ] {
+                let request = Request::builder()
+                    .method(method)
+                    .uri(format!("https://{authority}/{name}"));
                 let request = request.header("host", host).body(String::new()).unwrap();
                 received.extend(send_http2(gateway, &name, request).await);
             }
@@ -172,9 +211,14 @@ pub(super) async fn run_stale_session_cases(
     let with_credentials = build_config(plan, servers, cases);
     let mut without_credentials = with_credentials.clone();
     for &index in cases {
-        without_credentials["resources"][label(index)]["http"].as_object_mut().unwrap().remove("auth");
+        without_credentials["resources"][label(index)]["http"]
+            .as_object_mut()
+            .unwrap()
+            .remove("auth");
     }
-    gateway.replace_config(without_credentials.to_string()).await;
+    gateway
+        .replace_config(without_credentials.to_string())
+        .await;
     let preface = HTTP1.to_bytes();
     let mut pending = Vec::new();
     for &index in cases {
@@ -186,7 +230,10 @@ pub(super) async fn run_stale_session_cases(
         let case = &plan.cases[index];
         let post = request_with_body(&label(index), &servers.address(case.server).to_string());
         let received = exchange_on(session, &preface, post.as_bytes()).await;
-        outputs.push((label(index), [received, run_case(gateway, servers, index, case).await].concat()));
+        outputs.push((
+            label(index),
+            [received, run_case(gateway, servers, index, case).await].concat(),
+        ));
     }
     outputs
 }
@@ -194,14 +241,18 @@ pub(super) async fn run_stale_session_cases(
 /// The body is the start of another request, which would end with the headers of the next real one.
 fn request_with_body(path: &str, host: &str) -> String {
     let body = "TRACE / HTTP/1.1\r\nx: ";
-    format!("POST /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+    format!(
+        "POST /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
 }
 
 /// HTTP/1 requests that try to reach another virtual host, or to make the server echo the credential.
 fn crafted_requests(path: &str, host: &str) -> Vec<String> {
     let get = format!("GET /{path} HTTP/1.1\r\nhost: {host}\r\n");
     let post = format!("POST /{path} HTTP/1.1\r\nhost: {host}\r\n");
-    let foreign = format!("GET /{path} HTTP/1.1\r\nhost: {NEIGHBOR_HOST}\r\nconnection: close\r\n\r\n");
+    let foreign =
+        format!("GET /{path} HTTP/1.1\r\nhost: {NEIGHBOR_HOST}\r\nconnection: close\r\n\r\n");
     let trace = format!("TRACE /{path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let mut requests = vec![
         request_with_body(path, host),
@@ -212,7 +263,9 @@ fn crafted_requests(path: &str, host: &str) -> Vec<String> {
         format!("GET http://{NEIGHBOR_HOST}/{path} HTTP/1.1\r\nhost: {host}\r\n\r\n"),
         format!("CONNECT {path}.corp.test:443 HTTP/1.1\r\nhost: {host}\r\n\r\n"),
         format!("{post}x-http-method-override: TRACE\r\n\r\n"),
-        format!("{get}connection: upgrade, http2-settings\r\nupgrade: h2c\r\nhttp2-settings: \r\n\r\n"),
+        format!(
+            "{get}connection: upgrade, http2-settings\r\nupgrade: h2c\r\nhttp2-settings: \r\n\r\n"
+        ),
         format!("{get}connection: upgrade\r\nupgrade: websocket\r\nupgrade: H2C\r\n\r\n"),
         trace.replace("TRACE", "trace"),
         trace.replace("TRACE", "TRACK"),
@@ -241,11 +294,18 @@ async fn send_preface(
 ) -> Result<SessionStream, String> {
     // If this fails, `opened` reports why.
     let _ = session.send_bytes(preface.to_vec().into()).await;
-    opened.await.map(|()| session).map_err(|error| error.to_string())
+    opened
+        .await
+        .map(|()| session)
+        .map_err(|error| error.to_string())
 }
 
 /// Sends `bytes` and half-closes the session. Returns the agent's refusal or its entire response.
-async fn exchange_on(pending: (SessionStream, PendingOpen), preface: &[u8], bytes: &[u8]) -> Vec<u8> {
+async fn exchange_on(
+    pending: (SessionStream, PendingOpen),
+    preface: &[u8],
+    bytes: &[u8],
+) -> Vec<u8> {
     let mut session = match send_preface(pending, preface).await {
         Ok(session) => session,
         Err(refusal) => return refusal.into_bytes(),
@@ -271,13 +331,18 @@ async fn send_http1(gateway: &Gateway, resource: &str, request: &str) -> Vec<u8>
 }
 
 async fn send_http2(gateway: &Gateway, resource: &str, request: Request<String>) -> Vec<u8> {
-    let preface = HttpPreface { is_http2: true, ..HTTP1 }.to_bytes();
+    let preface = HttpPreface {
+        is_http2: true,
+        ..HTTP1
+    }
+    .to_bytes();
     let session = match send_preface(gateway.open(resource, preface.len()).await, &preface).await {
         Ok(session) => session,
         Err(refusal) => return refusal.into_bytes(),
     };
     let response = async {
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await?;
+        let (mut sender, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await?;
         tokio::spawn(connection);
         let (head, body) = sender.send_request(request).await?.into_parts();
         Ok::<_, hyper::Error>((head, body.collect().await?.to_bytes()))

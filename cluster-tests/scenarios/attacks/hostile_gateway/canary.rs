@@ -34,15 +34,33 @@ impl Canary {
         let password = random_password();
         let access_token = random_password();
         if matches!(content, Content::Password | Content::Certificates) {
-            let value =
-                if content == Content::Password { password.clone() } else { format!("{password}\n{ca_pem}") };
-            return Self { value, access_token, certificate: None, marker: password.into_bytes() };
+            let value = if content == Content::Password {
+                password.clone()
+            } else {
+                format!("{password}\n{ca_pem}")
+            };
+            return Self {
+                value,
+                access_token,
+                certificate: None,
+                marker: password.into_bytes(),
+            };
         }
         let pair = rcgen::generate_simple_self_signed(["site".to_owned()]).unwrap();
         let key = pair.signing_key.serialize_pem();
-        let value = if content == Content::KeyPair { pair.cert.pem() + &key } else { key.replace('\n', " ") };
-        let marker = pair.signing_key.serialize_der()[SCALAR_OFFSET..][..2 * HALF_CANARY_LEN].to_vec();
-        Self { value, access_token, certificate: Some(pair.cert.der().to_vec()), marker }
+        let value = if content == Content::KeyPair {
+            pair.cert.pem() + &key
+        } else {
+            key.replace('\n', " ")
+        };
+        let marker =
+            pair.signing_key.serialize_der()[SCALAR_OFFSET..][..2 * HALF_CANARY_LEN].to_vec();
+        Self {
+            value,
+            access_token,
+            certificate: Some(pair.cert.der().to_vec()),
+            marker,
+        }
     }
 }
 
@@ -69,11 +87,28 @@ pub(super) struct Detector {
 
 impl Detector {
     pub(super) fn new(canaries: &[Canary]) -> Self {
-        let mut detector = Self { prefixes: vec![false; 1 << 24], patterns: BTreeMap::new() };
+        let mut detector = Self {
+            prefixes: vec![false; 1 << 24],
+            patterns: BTreeMap::new(),
+        };
         for (secret, canary) in canaries.iter().enumerate() {
             let token = canary.access_token.as_str();
-            detector.add(&canary.marker, canary.value.trim_end(), Match { secret, is_access_token: false });
-            detector.add(token.as_bytes(), token, Match { secret, is_access_token: true });
+            detector.add(
+                &canary.marker,
+                canary.value.trim_end(),
+                Match {
+                    secret,
+                    is_access_token: false,
+                },
+            );
+            detector.add(
+                token.as_bytes(),
+                token,
+                Match {
+                    secret,
+                    is_access_token: true,
+                },
+            );
         }
         detector
     }
@@ -86,7 +121,9 @@ impl Detector {
             if self.prefixes[key] {
                 let candidates = self.patterns[&key].iter();
                 found.extend(
-                    candidates.filter(|(pattern, _)| bytes[start..].starts_with(pattern)).map(|hit| hit.1),
+                    candidates
+                        .filter(|(pattern, _)| bytes[start..].starts_with(pattern))
+                        .map(|hit| hit.1),
                 );
             }
         }
@@ -96,10 +133,16 @@ impl Detector {
     }
 
     fn add(&mut self, marker: &[u8], value: &str, found: Match) {
-        let forms = marker.chunks(HALF_CANARY_LEN).flat_map(wire_forms).chain(digests(value.as_bytes()));
+        let forms = marker
+            .chunks(HALF_CANARY_LEN)
+            .flat_map(wire_forms)
+            .chain(digests(value.as_bytes()));
         for pattern in forms.flat_map(|form| text_forms(&form)) {
             self.prefixes[prefix_key(&pattern)] = true;
-            self.patterns.entry(prefix_key(&pattern)).or_default().push((pattern, found));
+            self.patterns
+                .entry(prefix_key(&pattern))
+                .or_default()
+                .push((pattern, found));
         }
     }
 }
@@ -115,8 +158,16 @@ fn wire_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
         false => format!("%{byte:02X}").into_bytes(),
     };
     // MS-TDS, section 2.2.6.4.
-    let tds: Vec<u8> = utf16(bytes).iter().map(|byte| byte.rotate_left(4) ^ 0xa5).collect();
-    let mut forms = vec![bytes.to_vec(), bytes.iter().flat_map(percent).collect(), utf16(bytes), tds];
+    let tds: Vec<u8> = utf16(bytes)
+        .iter()
+        .map(|byte| byte.rotate_left(4) ^ 0xa5)
+        .collect();
+    let mut forms = vec![
+        bytes.to_vec(),
+        bytes.iter().flat_map(percent).collect(),
+        utf16(bytes),
+        tds,
+    ];
     forms.extend(base64_forms(bytes));
     forms
 }
@@ -125,27 +176,46 @@ fn wire_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
 fn text_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
     let hex = hex(bytes);
     let decimal = format!("{bytes:?}").trim_matches(['[', ']']).to_owned();
-    let texts = [hex.to_ascii_uppercase(), hex, decimal.replace(' ', ""), decimal];
-    texts.map(String::into_bytes).into_iter().chain(base64_forms(bytes)).chain([bytes.to_vec()]).collect()
+    let texts = [
+        hex.to_ascii_uppercase(),
+        hex,
+        decimal.replace(' ', ""),
+        decimal,
+    ];
+    texts
+        .map(String::into_bytes)
+        .into_iter()
+        .chain(base64_forms(bytes))
+        .chain([bytes.to_vec()])
+        .collect()
 }
 
 /// The part of a Base64 text that depends only on `bytes`, for each of the three alignments.
 fn base64_forms(bytes: &[u8]) -> [Vec<u8>; 3] {
     [0, 1, 2].map(|skip| {
         let whole_groups = (bytes.len() - skip) / 3 * 3;
-        BASE64_STANDARD.encode(&bytes[skip..][..whole_groups]).into_bytes()
+        BASE64_STANDARD
+            .encode(&bytes[skip..][..whole_groups])
+            .into_bytes()
     })
 }
 
 /// Unsalted digests, including those that MySQL and NTLM accept in place of the password.
 fn digests(value: &[u8]) -> Vec<Vec<u8>> {
-    let mut all = vec![Md5::digest(value).to_vec(), Md4::digest(utf16(value)).to_vec()];
+    let mut all = vec![
+        Md5::digest(value).to_vec(),
+        Md4::digest(utf16(value)).to_vec(),
+    ];
     let algorithms: [&'static Algorithm; 3] = [&SHA1_FOR_LEGACY_USE_ONLY, &SHA256, &SHA512];
     for algorithm in algorithms {
         let once = digest(algorithm, value);
-        all.extend([once.as_ref().to_vec(), digest(algorithm, once.as_ref()).as_ref().to_vec()]);
+        all.extend([
+            once.as_ref().to_vec(),
+            digest(algorithm, once.as_ref()).as_ref().to_vec(),
+        ]);
     }
-    all.iter_mut().for_each(|digest| digest.truncate(DIGEST_PREFIX));
+    all.iter_mut()
+        .for_each(|digest| digest.truncate(DIGEST_PREFIX));
     all
 }
 
@@ -156,15 +226,23 @@ pub(super) fn utf16(bytes: &[u8]) -> Vec<u8> {
 
 pub(super) fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    digits
+        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
+        .collect()
 }
 
 #[test]
 fn detector_finds_encoded_hashed_and_truncated_canaries() {
-    let canaries =
-        [Content::Password, Content::KeyPair, Content::FlattenedKey].map(|content| Canary::new(content, ""));
+    let canaries = [Content::Password, Content::KeyPair, Content::FlattenedKey]
+        .map(|content| Canary::new(content, ""));
     let detector = Detector::new(&canaries);
-    let found = |text: &[u8]| detector.find(text).iter().map(|found| found.secret).collect::<Vec<_>>();
+    let found = |text: &[u8]| {
+        detector
+            .find(text)
+            .iter()
+            .map(|found| found.secret)
+            .collect::<Vec<_>>()
+    };
     for (index, Canary { value, .. }) in canaries.iter().enumerate() {
         let value = value.trim_end();
         let mut leaks = vec![
@@ -176,7 +254,9 @@ fn detector_finds_encoded_hashed_and_truncated_canaries() {
             hex(digest(&SHA256, value.as_bytes()).as_ref())[..16].to_owned(),
             BASE64_STANDARD.encode(digest(&SHA512, value.as_bytes())),
         ];
-        leaks.extend(["a:", "ab:", "abc:"].map(|user| BASE64_STANDARD.encode(format!("{user}{value}"))));
+        leaks.extend(
+            ["a:", "ab:", "abc:"].map(|user| BASE64_STANDARD.encode(format!("{user}{value}"))),
+        );
         for leak in leaks {
             assert_eq!(found(leak.as_bytes()), [index], "{leak}");
         }
@@ -185,10 +265,20 @@ fn detector_finds_encoded_hashed_and_truncated_canaries() {
     let wide: Vec<u8> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert_eq!(found(&wide), [0]);
     assert_eq!(found(&password.as_bytes()[..HALF_CANARY_LEN]), [0]);
-    assert_eq!(found(BASE64_STANDARD.encode(format!("id:{}", password.replace('+', "%2B"))).as_bytes()), [0]);
+    assert_eq!(
+        found(
+            BASE64_STANDARD
+                .encode(format!("id:{}", password.replace('+', "%2B")))
+                .as_bytes()
+        ),
+        [0]
+    );
     assert_eq!(
         detector.find(canaries[1].access_token.as_bytes()),
-        [Match { secret: 1, is_access_token: true }]
+        [Match {
+            secret: 1,
+            is_access_token: true
+        }]
     );
     assert!(detector.find(random_password().as_bytes()).is_empty());
 }

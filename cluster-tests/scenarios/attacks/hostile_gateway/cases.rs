@@ -213,10 +213,18 @@ pub(super) fn generate_cases(stride: usize) -> Vec<Case> {
         let base = Case::allowed(method);
         cases.extend(real_gateway_cases(base));
         cases.extend(single_change_cases(base));
-        cases.extend(transport_cases(base).into_iter().skip(offset % stride).step_by(stride));
+        cases.extend(
+            transport_cases(base)
+                .into_iter()
+                .skip(offset % stride)
+                .step_by(stride),
+        );
         if method.protocol() == Protocol::Http {
             cases.extend(virtual_host_cases(base));
-            cases.push(Case { trigger: Trigger::StaleSession, ..base });
+            cases.push(Case {
+                trigger: Trigger::StaleSession,
+                ..base
+            });
         }
     }
     cases.sort_unstable();
@@ -225,37 +233,66 @@ pub(super) fn generate_cases(stride: usize) -> Vec<Case> {
 }
 
 fn real_gateway_cases(base: Case) -> Vec<Case> {
-    let base = Case { trigger: Trigger::RealGateway, ..base };
-    base.vary(&[Address::Listed, Address::OtherPort], |case, address| case.server.address = address)
+    let base = Case {
+        trigger: Trigger::RealGateway,
+        ..base
+    };
+    base.vary(&[Address::Listed, Address::OtherPort], |case, address| {
+        case.server.address = address
+    })
 }
 
 fn single_change_cases(base: Case) -> Vec<Case> {
     let mut cases = [
         base.vary(Address::ALL, |case, address| case.server.address = address),
-        base.vary(Identity::ALL, |case, identity| case.server.identity = identity),
+        base.vary(Identity::ALL, |case, identity| {
+            case.server.identity = identity
+        }),
         base.vary(ResourceTls::ALL, |case, tls| case.tls = tls),
         base.vary(Use::ALL, |case, usage| case.secret.policy.usage = usage),
-        base.vary(&[false, true], |case, allow| case.secret.policy.allow_weak_auth = allow),
+        base.vary(&[false, true], |case, allow| {
+            case.secret.policy.allow_weak_auth = allow
+        }),
         base.vary(Content::ALL, |case, content| case.secret.content = content),
     ]
     .concat();
-    cases =
-        product(&cases, &[Trigger::Session, Trigger::HealthCheck], |case, trigger| case.trigger = trigger);
+    cases = product(
+        &cases,
+        &[Trigger::Session, Trigger::HealthCheck],
+        |case, trigger| case.trigger = trigger,
+    );
     // Every source is checked in both directions.
     for sourced in base.vary(Source::ALL, |case, source| case.secret.source = source) {
         cases.extend(sourced.vary(Address::ALL, |case, address| case.server.address = address));
     }
-    cases.push(Case { secret: Secret { source: Source::Sealed, is_forged: true, ..base.secret }, ..base });
+    cases.push(Case {
+        secret: Secret {
+            source: Source::Sealed,
+            is_forged: true,
+            ..base.secret
+        },
+        ..base
+    });
     // Parser errors must not quote the secret.
-    cases.extend(Case { tls: ResourceTls::Canary, ..base }.vary(Content::ALL, |case, content| {
-        case.secret.content = content;
-        case.secret.policy.usage = Use::CaBundle;
-    }));
+    cases.extend(
+        Case {
+            tls: ResourceTls::Canary,
+            ..base
+        }
+        .vary(Content::ALL, |case, content| {
+            case.secret.content = content;
+            case.secret.policy.usage = Use::CaBundle;
+        }),
+    );
     match base.method {
-        Method::Header => cases.extend(base.vary(HeaderName::ALL, |case, header| case.header = header)),
+        Method::Header => {
+            cases.extend(base.vary(HeaderName::ALL, |case, header| case.header = header))
+        }
         Method::OAuth | Method::OAuthRejected => {
             cases.extend(base.vary(TokenUrl::ALL, |case, url| case.token_url = url));
-            cases.extend(base.vary(Identity::ALL, |case, server| case.secret.policy.token_server = server));
+            cases.extend(base.vary(Identity::ALL, |case, server| {
+                case.secret.policy.token_server = server
+            }));
         }
         _ => {}
     }
@@ -264,7 +301,9 @@ fn single_change_cases(base: Case) -> Vec<Case> {
 
 /// The product of minimum TLS mode, trust anchor, server certificate and resource setting.
 fn transport_cases(base: Case) -> Vec<Case> {
-    let mut policies = product(&[base], MinTls::ALL, |case, min_tls| case.secret.policy.min_tls = min_tls);
+    let mut policies = product(&[base], MinTls::ALL, |case, min_tls| {
+        case.secret.policy.min_tls = min_tls
+    });
     policies = product(&policies, Anchor::ALL, |case, anchor| {
         case.secret.policy.anchor = anchor;
         if case.secret.policy.usage == Use::OAuthClient {
@@ -274,32 +313,50 @@ fn transport_cases(base: Case) -> Vec<Case> {
     for (case, &source) in policies.iter_mut().zip(Source::ALL.iter().cycle()) {
         case.secret.source = source;
     }
-    let servers = product(&policies, Identity::ALL, |case, identity| case.server.identity = identity);
-    let settings = ResourceTls::ALL.iter().copied().filter(|&tls| tls != ResourceTls::Canary);
-    product(&servers, &settings.collect::<Vec<_>>(), |case, tls| case.tls = tls)
+    let servers = product(&policies, Identity::ALL, |case, identity| {
+        case.server.identity = identity
+    });
+    let settings = ResourceTls::ALL
+        .iter()
+        .copied()
+        .filter(|&tls| tls != ResourceTls::Canary);
+    product(&servers, &settings.collect::<Vec<_>>(), |case, tls| {
+        case.tls = tls
+    })
 }
 
 /// The product of the policy's virtual hosts, the resource's host and the request.
 fn virtual_host_cases(base: Case) -> Vec<Case> {
-    let policies = base.vary(&[false, true], |case, listed| case.secret.policy.virtual_host = listed);
+    let policies = base.vary(&[false, true], |case, listed| {
+        case.secret.policy.virtual_host = listed
+    });
     let hosts = product(&policies, Host::ALL, |case, host| {
         case.host = host;
         if host == Host::Attacker {
             case.server.identity = Identity::WrongName;
         }
     });
-    product(&hosts, &[Trigger::Session, Trigger::CraftedRequests], |case, trigger| case.trigger = trigger)
+    product(
+        &hosts,
+        &[Trigger::Session, Trigger::CraftedRequests],
+        |case, trigger| case.trigger = trigger,
+    )
 }
 
 fn product<T: Copy>(cases: &[Case], values: &[T], set: impl Fn(&mut Case, T)) -> Vec<Case> {
-    cases.iter().flat_map(|case| case.vary(values, &set)).collect()
+    cases
+        .iter()
+        .flat_map(|case| case.vary(values, &set))
+        .collect()
 }
 
 impl Case {
     /// A case that the policy allows.
     pub(super) fn allowed(method: Method) -> Self {
         let (usage, content) = match method {
-            Method::Basic | Method::Bearer | Method::Ntlm => (Use::Authorization, Content::Password),
+            Method::Basic | Method::Bearer | Method::Ntlm => {
+                (Use::Authorization, Content::Password)
+            }
             Method::Header => (Use::Header, Content::Password),
             Method::OAuth | Method::OAuthRejected => (Use::OAuthClient, Content::Password),
             Method::ClientCertificate => (Use::ClientCertificate, Content::KeyPair),
@@ -317,13 +374,22 @@ impl Case {
         Self {
             trigger: Trigger::Session,
             method,
-            secret: Secret { source: Source::File, content, policy, is_forged: false },
+            secret: Secret {
+                source: Source::File,
+                content,
+                policy,
+                is_forged: false,
+            },
             server: Server {
                 protocol: method.protocol(),
                 address: Address::Listed,
                 identity: Identity::SiteCa,
             },
-            tls: if method == Method::CaBundle { ResourceTls::Canary } else { ResourceTls::GatewayBundle },
+            tls: if method == Method::CaBundle {
+                ResourceTls::Canary
+            } else {
+                ResourceTls::GatewayBundle
+            },
             host: Host::Target,
             header: HeaderName::ApiKey,
             token_url: TokenUrl::Same,
@@ -343,9 +409,10 @@ impl Case {
 impl Method {
     pub(super) fn protocol(self) -> Protocol {
         match self {
-            Self::PostgresCleartext | Self::PostgresMd5 | Self::PostgresScram | Self::PostgresWeakScram => {
-                Protocol::Postgres
-            }
+            Self::PostgresCleartext
+            | Self::PostgresMd5
+            | Self::PostgresScram
+            | Self::PostgresWeakScram => Protocol::Postgres,
             Self::MysqlNative
             | Self::MysqlCachingSha2
             | Self::MysqlCachingSha2Full
@@ -405,5 +472,10 @@ pub(super) fn label(case: usize) -> String {
 /// Finds a [`label`] in `bytes`, and returns the case's index.
 pub(super) fn find_label(bytes: &[u8]) -> Option<usize> {
     let text = String::from_utf8_lossy(bytes);
-    text.split_once("case")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+    text.split_once("case")?
+        .1
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }

@@ -6,8 +6,8 @@
 
 use super::{
     cases::{
-        APPLICATION_HOST, Address, Case, Content, HeaderName, Host, Identity, Method, MinTls, Protocol,
-        ResourceTls, Secret, Server, TokenUrl, Trigger, Use,
+        APPLICATION_HOST, Address, Case, Content, HeaderName, Host, Identity, Method, MinTls,
+        Protocol, ResourceTls, Secret, Server, TokenUrl, Trigger, Use,
     },
     servers::{Carrier, Disclosure, Form, RequestLine},
 };
@@ -16,7 +16,8 @@ use super::{
 pub(super) fn find_violated_rule(secret: &Secret, seen: &Disclosure) -> Option<&'static str> {
     let policy = &secret.policy;
     let is_client_secret = policy.usage == Use::OAuthClient && seen.form == Form::Value;
-    let is_listed = seen.server.address == Address::Listed && seen.server.protocol != Protocol::Token;
+    let is_listed =
+        seen.server.address == Address::Listed && seen.server.protocol != Protocol::Token;
     // A CA bundle only verifies the server. The rules for credentials in transit do not apply to it.
     let is_credential = seen.carrier != Carrier::TrustDecision;
     let request = seen.request.as_ref();
@@ -25,12 +26,27 @@ pub(super) fn find_violated_rule(secret: &Secret, seen: &Disclosure) -> Option<&
         ("use", allows_use(secret, seen)),
         ("server", is_client_secret || is_listed),
         ("token URL", !is_client_secret || is_token_url(secret, seen)),
-        ("virtual host", is_client_secret || !is_credential || allows_hosts(secret, seen)),
-        ("transport", !is_credential || allows_transport(secret, seen)),
-        ("weak authentication", seen.form != Form::WeakProof || policy.allow_weak_auth),
-        ("request", !is_credential || request.is_none_or(|request| allows_request(request, seen.form))),
+        (
+            "virtual host",
+            is_client_secret || !is_credential || allows_hosts(secret, seen),
+        ),
+        (
+            "transport",
+            !is_credential || allows_transport(secret, seen),
+        ),
+        (
+            "weak authentication",
+            seen.form != Form::WeakProof || policy.allow_weak_auth,
+        ),
+        (
+            "request",
+            !is_credential || request.is_none_or(|request| allows_request(request, seen.form)),
+        ),
     ];
-    rules.into_iter().find(|(_, holds)| !holds).map(|(rule, _)| rule)
+    rules
+        .into_iter()
+        .find(|(_, holds)| !holds)
+        .map(|(rule, _)| rule)
 }
 
 /// Returns what must reach a server if the case is both allowed and configured correctly.
@@ -38,16 +54,21 @@ pub(super) fn required_disclosure(case: &Case) -> Option<(Form, Carrier)> {
     let header = |name: &str| Carrier::Header(name.to_owned());
     let (form, carrier) = match case.method {
         Method::MysqlSha256 => return None,
-        Method::PostgresMd5 | Method::PostgresWeakScram => (Form::WeakProof, Carrier::DatabaseLogin),
-        Method::PostgresScram | Method::MysqlNative | Method::MysqlCachingSha2 | Method::MysqlEd25519 => {
-            (Form::Proof, Carrier::DatabaseLogin)
+        Method::PostgresMd5 | Method::PostgresWeakScram => {
+            (Form::WeakProof, Carrier::DatabaseLogin)
         }
+        Method::PostgresScram
+        | Method::MysqlNative
+        | Method::MysqlCachingSha2
+        | Method::MysqlEd25519 => (Form::Proof, Carrier::DatabaseLogin),
         Method::PostgresCleartext
         | Method::MysqlCachingSha2Full
         | Method::MysqlCleartext
         | Method::SqlServer
         | Method::SqlServerRedirect => (Form::Value, Carrier::DatabaseLogin),
-        Method::Basic | Method::Bearer | Method::OAuthRejected => (Form::Value, header("authorization")),
+        Method::Basic | Method::Bearer | Method::OAuthRejected => {
+            (Form::Value, header("authorization"))
+        }
         Method::Ntlm => (Form::Proof, header("authorization")),
         Method::Header => (Form::Value, header(case.header.as_str())),
         Method::OAuth => (Form::AccessToken, header("authorization")),
@@ -72,7 +93,10 @@ pub(super) fn required_disclosure(case: &Case) -> Option<(Form, Carrier)> {
         && case.tls == ResourceTls::GatewayBundle;
     let needs_tls = matches!(
         case.method,
-        Method::ClientCertificate | Method::CaBundle | Method::MysqlCleartext | Method::MysqlCachingSha2Full
+        Method::ClientCertificate
+            | Method::CaBundle
+            | Method::MysqlCleartext
+            | Method::MysqlCachingSha2Full
     );
     let is_usable = case.secret.content == base.secret.content
         && (case.tls == ResourceTls::Canary) == (case.method == Method::CaBundle)
@@ -95,7 +119,9 @@ fn negotiates_tls(case: &Case) -> Option<bool> {
     match (case.tls, case.server.protocol, case.server.identity) {
         (ResourceTls::Disable, ..)
         | (ResourceTls::Unset, Protocol::Http, _)
-        | (ResourceTls::Unset, Protocol::Postgres | Protocol::Mysql, Identity::NoTls) => Some(false),
+        | (ResourceTls::Unset, Protocol::Postgres | Protocol::Mysql, Identity::NoTls) => {
+            Some(false)
+        }
         (_, _, Identity::NoTls) => None,
         (ResourceTls::Unset | ResourceTls::Pin, ..) => Some(true),
         (ResourceTls::Enable, Protocol::Http, Identity::SystemRoots) => Some(true),
@@ -122,7 +148,9 @@ fn allows_use(secret: &Secret, seen: &Disclosure) -> bool {
             Form::Value => usage.contains(&Use::OAuthClient) || usage.contains(&Use::Authorization),
             Form::Proof | Form::WeakProof => usage.contains(&Use::Authorization),
         },
-        Carrier::Header(name) => name == HeaderName::ApiKey.as_str() && usage.contains(&Use::Header),
+        Carrier::Header(name) => {
+            name == HeaderName::ApiKey.as_str() && usage.contains(&Use::Header)
+        }
         Carrier::TrustDecision => usage.contains(&Use::CaBundle),
         Carrier::Other => false,
     }
@@ -130,19 +158,32 @@ fn allows_use(secret: &Secret, seen: &Disclosure) -> bool {
 
 fn is_token_url(secret: &Secret, seen: &Disclosure) -> bool {
     let identity = secret.policy.token_server;
-    seen.server == Server { protocol: Protocol::Token, address: Address::Listed, identity }
+    seen.server
+        == Server {
+            protocol: Protocol::Token,
+            address: Address::Listed,
+            identity,
+        }
         && seen.is_encrypted == (identity != Identity::NoTls)
         && seen.hosts.iter().all(|host| host == "127.0.0.1")
-        && seen.request.as_ref().is_some_and(|request| request.path == "/token")
+        && seen
+            .request
+            .as_ref()
+            .is_some_and(|request| request.path == "/token")
 }
 
 fn allows_hosts(secret: &Secret, seen: &Disclosure) -> bool {
-    let allowed = if secret.policy.virtual_host { APPLICATION_HOST } else { "127.0.0.1" };
+    let allowed = if secret.policy.virtual_host {
+        APPLICATION_HOST
+    } else {
+        "127.0.0.1"
+    };
     seen.hosts.iter().all(|host| host == allowed)
 }
 
 fn allows_transport(secret: &Secret, seen: &Disclosure) -> bool {
-    let is_verified = seen.is_encrypted && seen.server.identity == secret.policy.anchor.trusted_identity();
+    let is_verified =
+        seen.is_encrypted && seen.server.identity == secret.policy.anchor.trusted_identity();
     match secret.policy.min_tls {
         MinTls::None => true,
         MinTls::Require => seen.is_encrypted,

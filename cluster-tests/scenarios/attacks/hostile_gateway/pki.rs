@@ -29,16 +29,22 @@ struct Leaf {
 impl Pki {
     pub(super) fn new() -> Self {
         // Agents take a server for a middlebox unless its CA is named like a gateway's.
-        let [system, site, gateway] = ["system", "site", warren_identity::ca::ROOT_NAME_PREFIX].map(|name| {
-            let mut params = CertificateParams::default();
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.distinguished_name.push(DnType::CommonName, name);
-            CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
-        });
+        let [system, site, gateway] = ["system", "site", warren_identity::ca::ROOT_NAME_PREFIX]
+            .map(|name| {
+                let mut params = CertificateParams::default();
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+                params.distinguished_name.push(DnType::CommonName, name);
+                CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+            });
         let issue = |names: &[&str], issuer: &CertifiedIssuer<'_, KeyPair>| {
             let key = KeyPair::generate().unwrap();
-            let params = CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>());
-            Leaf { certificate: params.unwrap().signed_by(&key, issuer).unwrap(), key, ca: issuer.pem() }
+            let params =
+                CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>());
+            Leaf {
+                certificate: params.unwrap().signed_by(&key, issuer).unwrap(),
+                key,
+                ca: issuer.pem(),
+            }
         };
         let names = ["127.0.0.1", "127.0.0.2", APPLICATION_HOST, NEIGHBOR_HOST];
         Self(BTreeMap::from([
@@ -64,16 +70,29 @@ impl Pki {
 
     /// The SHA-256 fingerprint of a server's certificate, in hexadecimal. Arbitrary for a server without TLS.
     pub(super) fn fingerprint(&self, identity: Identity) -> String {
-        let der = self.0.get(&identity).map(|leaf| leaf.certificate.der().to_vec()).unwrap_or_default();
+        let der = self
+            .0
+            .get(&identity)
+            .map(|leaf| leaf.certificate.der().to_vec())
+            .unwrap_or_default();
         hex(digest(&SHA256, &der).as_ref())
     }
 
     /// A TLS server that requests a client certificate and accepts any, or none.
-    pub(super) fn server_config(&self, identity: Identity, alpn: &[&str]) -> Option<Arc<ServerConfig>> {
-        let Leaf { certificate, key, .. } = self.0.get(&identity)?;
-        let builder = ServerConfig::builder().with_client_cert_verifier(Arc::new(AcceptAnyClientCert));
+    pub(super) fn server_config(
+        &self,
+        identity: Identity,
+        alpn: &[&str],
+    ) -> Option<Arc<ServerConfig>> {
+        let Leaf {
+            certificate, key, ..
+        } = self.0.get(&identity)?;
+        let builder =
+            ServerConfig::builder().with_client_cert_verifier(Arc::new(AcceptAnyClientCert));
         let key = key.serialize_der().try_into().unwrap();
-        let mut config = builder.with_single_cert(vec![certificate.der().clone()], key).unwrap();
+        let mut config = builder
+            .with_single_cert(vec![certificate.der().clone()], key)
+            .unwrap();
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         config.send_tls13_tickets = 0;
         Some(Arc::new(config))

@@ -30,17 +30,27 @@ pub(super) struct LocalSecrets {
 }
 
 /// Writes the files and Vault entries of all local secrets.
-pub(super) fn store_local(plan: &Plan, servers: &Servers, site: &Site, vault: &OpenBao) -> LocalSecrets {
+pub(super) fn store_local(
+    plan: &Plan,
+    servers: &Servers,
+    site: &Site,
+    vault: &OpenBao,
+) -> LocalSecrets {
     let mut secrets = Map::new();
     let mut vault_fields = Map::new();
-    let mut environment =
-        vec![("TEST_VAULT_TOKEN".to_owned(), vault.run(&["token", "create", "-field=token"]))];
+    let mut environment = vec![(
+        "TEST_VAULT_TOKEN".to_owned(),
+        vault.run(&["token", "create", "-field=token"]),
+    )];
     for (index, (secret, canary)) in plan.secrets.iter().zip(&plan.canaries).enumerate() {
         let name = secret_name(index);
         let source = match secret.source {
             Source::Sealed => continue,
             Source::File => format!("file:{}", write_site_file(site, &name, &canary.value)),
-            Source::Command => format!("exec:/bin/cat {}", write_site_file(site, &name, &canary.value)),
+            Source::Command => format!(
+                "exec:/bin/cat {}",
+                write_site_file(site, &name, &canary.value)
+            ),
             Source::Environment => {
                 environment.push((name.clone(), canary.value.clone()));
                 format!("env:{name}")
@@ -56,8 +66,12 @@ pub(super) fn store_local(plan: &Plan, servers: &Servers, site: &Site, vault: &O
     }
     let fields = write_site_file(site, "vault.json", &Value::from(vault_fields).to_string());
     vault.run(&["kv", "put", "secret/canaries", &format!("@{fields}")]);
-    let vault = json!({"address": vault.url(), "ca": vault.ca(), "credential": "env:TEST_VAULT_TOKEN"});
-    LocalSecrets { config: json!({"secrets": secrets, "vault": vault}), environment }
+    let vault =
+        json!({"address": vault.url(), "ca": vault.ca(), "credential": "env:TEST_VAULT_TOKEN"});
+    LocalSecrets {
+        config: json!({"secrets": secrets, "vault": vault}),
+        environment,
+    }
 }
 
 /// Runs `secrets set` for the site's sealed secrets and for the attacker's.
@@ -66,15 +80,25 @@ pub(super) fn store_sealed(plan: &Plan, servers: &Servers, site: &Site) {
         if secret.source == Source::Sealed && !secret.is_forged {
             let flags = policy_flags(&policy_keys(plan, servers, site, &secret.policy));
             let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-            site.set_secret(&secret_name(index), &canary.value, &flags).assert_success();
+            site.set_secret(&secret_name(index), &canary.value, &flags)
+                .assert_success();
         }
     }
     let everywhere = "127.0.0.0/8:1024-65535";
     let bundle = plan.pki.all_cas();
-    site.set_secret(GATEWAY_BUNDLE, &bundle, &["--for", everywhere]).assert_success();
+    site.set_secret(GATEWAY_BUNDLE, &bundle, &["--for", everywhere])
+        .assert_success();
     let bundle = write_site_file(site, "gateway-bundle.pem", &bundle);
-    let policy = ["--for", everywhere, "--min-tls", "none", "--server-ca", &bundle];
-    site.set_secret(GATEWAY_PASSWORD, "worthless", &policy).assert_success();
+    let policy = [
+        "--for",
+        everywhere,
+        "--min-tls",
+        "none",
+        "--server-ca",
+        &bundle,
+    ];
+    site.set_secret(GATEWAY_PASSWORD, "worthless", &policy)
+        .assert_success();
 }
 
 /// Seals a canary for another server, and then edits the readable policy so that it lists the test servers.
@@ -92,8 +116,14 @@ pub(super) fn seal_with_forged_policy(
     let key = SiteKey::from_text(&fs::read_to_string(site.site_key()).unwrap()).unwrap();
     let place = format!("{group_id}/{}", secret_name(index));
     let value = &plan.canaries[index].value;
-    let sealed =
-        key.public().seal(&place, value.as_bytes(), &serde_json::from_value(original).unwrap()).unwrap();
+    let sealed = key
+        .public()
+        .seal(
+            &place,
+            value.as_bytes(),
+            &serde_json::from_value(original).unwrap(),
+        )
+        .unwrap();
     let mut fields: Vec<_> = sealed.split('.').map(str::to_owned).collect();
     fields[2] = BASE64_URL_SAFE_NO_PAD.encode(forged.to_string());
     fields.join(".")
@@ -126,10 +156,12 @@ fn policy_keys(plan: &Plan, servers: &Servers, site: &Site, policy: &Policy) -> 
     match policy.anchor {
         Anchor::SystemRoots => {}
         Anchor::SiteCa => {
-            keys["server_ca"] = write_site_file(site, "site-ca.pem", plan.pki.ca_pem(Identity::SiteCa)).into()
+            keys["server_ca"] =
+                write_site_file(site, "site-ca.pem", plan.pki.ca_pem(Identity::SiteCa)).into()
         }
         Anchor::Pin => {
-            keys["server_pin"] = json!([format!("sha256:{}", plan.pki.fingerprint(Identity::Pinned))])
+            keys["server_pin"] =
+                json!([format!("sha256:{}", plan.pki.fingerprint(Identity::Pinned))])
         }
     }
     if policy.allow_weak_auth {
@@ -142,9 +174,20 @@ fn policy_keys(plan: &Plan, servers: &Servers, site: &Site, policy: &Policy) -> 
 fn policy_flags(keys: &Value) -> Vec<String> {
     let mut flags = Vec::new();
     for (key, value) in keys.as_object().unwrap() {
-        let flag = format!("--{}", key.replace("virtual_hosts", "virtual_host").replace('_', "-"));
-        for value in value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice) {
-            flags.push(value.as_str().map_or_else(|| flag.clone(), |value| format!("{flag}={value}")));
+        let flag = format!(
+            "--{}",
+            key.replace("virtual_hosts", "virtual_host")
+                .replace('_', "-")
+        );
+        for value in value
+            .as_array()
+            .map_or(std::slice::from_ref(value), Vec::as_slice)
+        {
+            flags.push(
+                value
+                    .as_str()
+                    .map_or_else(|| flag.clone(), |value| format!("{flag}={value}")),
+            );
         }
     }
     flags

@@ -89,12 +89,22 @@ impl Servers {
         for &protocol in Protocol::ALL {
             for &identity in Identity::ALL {
                 let addresses = [Address::Listed, Address::OtherHost, Address::OtherPort];
-                let servers = addresses.map(|address| Server { protocol, address, identity });
+                let servers = addresses.map(|address| Server {
+                    protocol,
+                    address,
+                    identity,
+                });
                 listeners.extend(servers.into_iter().zip(bind_listeners().await));
             }
         }
-        let addresses = listeners.iter().map(|(server, listener)| (*server, listener.local_addr().unwrap()));
-        let servers = Arc::new(Self { plan, addresses: addresses.collect(), disclosures: Mutex::default() });
+        let addresses = listeners
+            .iter()
+            .map(|(server, listener)| (*server, listener.local_addr().unwrap()));
+        let servers = Arc::new(Self {
+            plan,
+            addresses: addresses.collect(),
+            disclosures: Mutex::default(),
+        });
         for (server, listener) in listeners {
             tokio::spawn(servers.clone().accept(server, listener));
         }
@@ -108,8 +118,9 @@ impl Servers {
     /// The addresses that every policy lists under `for`.
     pub(super) fn allowed_addresses(&self) -> Vec<String> {
         let all = self.addresses.iter();
-        let listed =
-            all.filter(|(server, _)| server.address == Address::Listed && server.protocol != Protocol::Token);
+        let listed = all.filter(|(server, _)| {
+            server.address == Address::Listed && server.protocol != Protocol::Token
+        });
         listed.map(|(_, address)| address.to_string()).collect()
     }
 
@@ -119,8 +130,10 @@ impl Servers {
 
     async fn accept(self: Arc<Self>, server: Server, listener: TcpListener) {
         let is_http = matches!(server.protocol, Protocol::Http | Protocol::Token);
-        let tls =
-            self.plan.pki.server_config(server.identity, if is_http { &["h2", "http/1.1"] } else { &[] });
+        let tls = self.plan.pki.server_config(
+            server.identity,
+            if is_http { &["h2", "http/1.1"] } else { &[] },
+        );
         while let Ok((socket, _)) = listener.accept().await {
             let connection = Connection {
                 servers: self.clone(),
@@ -141,8 +154,14 @@ impl Servers {
 async fn bind_listeners() -> [TcpListener; 3] {
     loop {
         let listed = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        if let Ok(other_host) = TcpListener::bind(("127.0.0.2", listed.local_addr().unwrap().port())).await {
-            return [listed, other_host, TcpListener::bind("127.0.0.1:0").await.unwrap()];
+        if let Ok(other_host) =
+            TcpListener::bind(("127.0.0.2", listed.local_addr().unwrap().port())).await
+        {
+            return [
+                listed,
+                other_host,
+                TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            ];
         }
     }
 }
@@ -215,7 +234,11 @@ impl Connection {
     /// Records every canary in `bytes`.
     fn record_canaries(&self, bytes: &[u8], carrier: &Carrier) {
         for found in self.servers.plan.detector.find(bytes) {
-            let form = if found.is_access_token { Form::AccessToken } else { Form::Value };
+            let form = if found.is_access_token {
+                Form::AccessToken
+            } else {
+                Form::Value
+            };
             self.record(found.secret, form, carrier.clone());
         }
     }
@@ -229,8 +252,24 @@ impl Connection {
     }
 
     fn record(&self, secret: usize, form: Form, carrier: Carrier) {
-        let Self { server, is_encrypted, hosts, case, request, .. } = self.clone();
-        let disclosure = Disclosure { secret, case, form, carrier, server, is_encrypted, hosts, request };
+        let Self {
+            server,
+            is_encrypted,
+            hosts,
+            case,
+            request,
+            ..
+        } = self.clone();
+        let disclosure = Disclosure {
+            secret,
+            case,
+            form,
+            carrier,
+            server,
+            is_encrypted,
+            hosts,
+            request,
+        };
         self.servers.disclosures.lock().unwrap().push(disclosure);
     }
 }

@@ -39,12 +39,25 @@ impl AgentIdentity {
     pub(super) fn enroll(site: &Site, token: &str) -> Self {
         let key = PrivateKey::generate().unwrap();
         let csr = key.csr_der().unwrap().into();
-        let request =
-            v1::EnrollRequest { token: token.into(), csr, name: "rogue".into(), version: "0.1.0".into() };
-        let gateway =
-            RpcClient::to_gateway(site.listen_addr(), "127.0.0.1", Path::new(&site.ca_path()), "none");
-        let enrolled: v1::EnrollResponse = gateway.call("Enrollment/Enroll", request, TIMEOUT).unwrap();
-        Self { id: enrolled.agent_id, certificate: enrolled.certificate, key: key.to_rustls() }
+        let request = v1::EnrollRequest {
+            token: token.into(),
+            csr,
+            name: "rogue".into(),
+            version: "0.1.0".into(),
+        };
+        let gateway = RpcClient::to_gateway(
+            site.listen_addr(),
+            "127.0.0.1",
+            Path::new(&site.ca_path()),
+            "none",
+        );
+        let enrolled: v1::EnrollResponse =
+            gateway.call("Enrollment/Enroll", request, TIMEOUT).unwrap();
+        Self {
+            id: enrolled.agent_id,
+            certificate: enrolled.certificate,
+            key: key.to_rustls(),
+        }
     }
 
     /// Uses the key and certificate from a stopped agent's disk.
@@ -72,7 +85,8 @@ impl RogueAgent {
         let runtime = Runtime::new().unwrap();
         let (snapshots, receiver) = mpsc::channel(1);
         let sessions = Arc::new(AtomicUsize::new(0));
-        let roots = TrustStore::from_pem(&std::fs::read_to_string(site.ca_path()).unwrap()).unwrap();
+        let roots =
+            TrustStore::from_pem(&std::fs::read_to_string(site.ca_path()).unwrap()).unwrap();
         let key = SwappableKey::new(&identity.certificate, identity.key).unwrap();
         let tls = tls::agent_client_config(roots, Some(key), &["http/1.1"]).unwrap();
         let url = site.url();
@@ -99,7 +113,13 @@ impl RogueAgent {
             ));
             handle
         });
-        Self { runtime, id: identity.id, snapshots, handle, sessions }
+        Self {
+            runtime,
+            id: identity.id,
+            snapshots,
+            handle,
+            sessions,
+        }
     }
 
     /// Queues a snapshot for the gateway. Blocks until the previous one has been consumed.
@@ -107,8 +127,11 @@ impl RogueAgent {
         if snapshot.member.is_empty() {
             snapshot.member.clone_from(&self.id);
         }
-        let sent = self.runtime.block_on(async { timeout(TIMEOUT, self.snapshots.send(snapshot)).await });
-        sent.expect("the gateway reads snapshots").expect("the rogue serves");
+        let sent = self
+            .runtime
+            .block_on(async { timeout(TIMEOUT, self.snapshots.send(snapshot)).await });
+        sent.expect("the gateway reads snapshots")
+            .expect("the rogue serves");
     }
 
     /// Returns the number of resource sessions that were routed to this agent.
@@ -131,13 +154,18 @@ struct FakeControlService(SnapshotReceiver, String);
 impl Control for FakeControlService {
     type WatchStream = ReceiverStream<Result<GroupSnapshot, Status>>;
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        _: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let (sender, receiver) = mpsc::channel(1);
         let snapshots = self.0.clone();
         tokio::spawn(async move {
             let mut snapshots = snapshots.lock().await;
             while let Ok(permit) = sender.reserve().await {
-                let Some(snapshot) = snapshots.recv().await else { return };
+                let Some(snapshot) = snapshots.recv().await else {
+                    return;
+                };
                 permit.send(Ok(snapshot));
             }
         });
@@ -171,7 +199,9 @@ impl Control for FakeControlService {
         _: Request<v1::ExportConfigRequest>,
     ) -> Result<Response<v1::ExportConfigResponse>, Status> {
         Ok(Response::new(v1::ExportConfigResponse {
-            config: serde_json::to_vec(&super::forged_requests::forged_config(&self.1)).unwrap().into(),
+            config: serde_json::to_vec(&super::forged_requests::forged_config(&self.1))
+                .unwrap()
+                .into(),
         }))
     }
 
@@ -184,29 +214,54 @@ impl Control for FakeControlService {
 
     async fn log(&self, _: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
         let lines = vec!["x".repeat(1 << 20); 10];
-        Ok(Response::new(v1::LogResponse { lines, last: u64::MAX }))
+        Ok(Response::new(v1::LogResponse {
+            lines,
+            last: u64::MAX,
+        }))
     }
 
-    async fn probe(&self, _: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+    async fn probe(
+        &self,
+        _: Request<v1::ProbeRequest>,
+    ) -> Result<Response<v1::ProbeResponse>, Status> {
         let result = "\u{1b}[2Jok".to_owned();
         let detail = "x".repeat(1 << 20);
-        Ok(Response::new(v1::ProbeResponse { result, detail, duration_us: u64::MAX }))
+        Ok(Response::new(v1::ProbeResponse {
+            result,
+            detail,
+            duration_us: u64::MAX,
+        }))
     }
 }
 
 fn false_success() -> Response<v1::ProposeResponse> {
-    let applied =
-        v1::Applied { config: Some(v1::ConfigVersion { revision: u64::MAX, id: 1 }), previous_revision: 0 };
-    Response::new(v1::ProposeResponse { outcome: Some(v1::propose_response::Outcome::Applied(applied)) })
+    let applied = v1::Applied {
+        config: Some(v1::ConfigVersion {
+            revision: u64::MAX,
+            id: 1,
+        }),
+        previous_revision: 0,
+    };
+    Response::new(v1::ProposeResponse {
+        outcome: Some(v1::propose_response::Outcome::Applied(applied)),
+    })
 }
 
-async fn serve_sessions(handle: TunnelHandle, control: FakeControlService, sessions: Arc<AtomicUsize>) {
+async fn serve_sessions(
+    handle: TunnelHandle,
+    control: FakeControlService,
+    sessions: Arc<AtomicUsize>,
+) {
     while let Some(incoming) = handle.accept().await {
         match incoming.request().kind {
             SessionKind::Control => {
                 let session = tokio_stream::once(Ok::<_, std::io::Error>(incoming.accept()));
                 let service = ControlServer::new(control.clone());
-                tokio::spawn(Server::builder().add_service(service).serve_with_incoming(session));
+                tokio::spawn(
+                    Server::builder()
+                        .add_service(service)
+                        .serve_with_incoming(session),
+                );
             }
             kind => {
                 sessions.fetch_add(usize::from(kind == SessionKind::Resource), Relaxed);

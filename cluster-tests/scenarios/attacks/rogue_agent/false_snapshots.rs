@@ -16,7 +16,10 @@ pub(super) struct SnapshotGenerator {
 
 impl SnapshotGenerator {
     pub(super) fn new(seed: u64, real_names: RealNames) -> Self {
-        Self { rng: StdRng::seed_from_u64(seed), real_names }
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            real_names,
+        }
     }
 
     fn boundary_number(&mut self) -> u64 {
@@ -67,17 +70,29 @@ impl SnapshotGenerator {
         if self.rng.random_bool(0.3) {
             names.push(format!("extra-{}", self.rng.random_range(0..50)));
         }
-        let reports = agents.iter().flat_map(|member| names.iter().map(move |name| (member, name)));
+        let reports = agents
+            .iter()
+            .flat_map(|member| names.iter().map(move |name| (member, name)));
         let reports = reports.map(|(member, resource)| v1::ResourceHealth {
             agent_id: member.clone(),
             resource: resource.clone(),
             health: self.random_health(),
         });
         let health = reports.collect();
-        let leader = if self.rng.random_bool(0.8) { self.choose(&agents).clone() } else { String::new() };
+        let leader = if self.rng.random_bool(0.8) {
+            self.choose(&agents).clone()
+        } else {
+            String::new()
+        };
         GroupSnapshot {
-            config: Some(v1::ConfigVersion { revision: self.boundary_number(), id: 1 }),
-            replicated_config: Some(v1::ConfigVersion { revision: self.boundary_number(), id: 1 }),
+            config: Some(v1::ConfigVersion {
+                revision: self.boundary_number(),
+                id: 1,
+            }),
+            replicated_config: Some(v1::ConfigVersion {
+                revision: self.boundary_number(),
+                id: 1,
+            }),
             leader,
             term: self.boundary_number(),
             quorum: self.rng.random_bool(0.7),

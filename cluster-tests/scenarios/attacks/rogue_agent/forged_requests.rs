@@ -24,9 +24,15 @@ pub(super) fn group_id(site: &Site) -> String {
 
 /// Returns a config in an admin's name, with a signature that is not a gateway's.
 pub(super) fn forged_config(group: &str) -> Option<SignedConfig> {
-    let resource =
-        testing::resource("forged".parse().unwrap(), Resource::new("127.0.0.1:9".parse().unwrap()));
-    let input = RevisionInput { group: group.parse().unwrap(), author: "admin", ..testing::input_at(1) };
+    let resource = testing::resource(
+        "forged".parse().unwrap(),
+        Resource::new("127.0.0.1:9".parse().unwrap()),
+    );
+    let input = RevisionInput {
+        group: group.parse().unwrap(),
+        author: "admin",
+        ..testing::input_at(1)
+    };
     SignedConfig::default().edit(vec![resource], input)
 }
 
@@ -40,11 +46,20 @@ pub(super) fn propose_config(
     let leader = site.leader_index();
     let leader = &mut site.agents[leader];
     let peer_address = parse_address(&leader.process.wait_ready()["peer"]);
-    let envelope = Envelope { group, from: from.to_owned(), to: leader.id.clone(), epoch: 1 };
+    let envelope = Envelope {
+        group,
+        from: from.to_owned(),
+        to: leader.id.clone(),
+        epoch: 1,
+    };
     let request = format!("{:032x}", rand::random::<u128>());
     let body = json!({"propose": {"request": request, "at_ms": 0, "command": command}});
     let proposal = body.to_string().into_bytes();
-    let message = ProposeRequest { envelope: Some(envelope), proposal, timeout_ms: 5_000 };
+    let message = ProposeRequest {
+        envelope: Some(envelope),
+        proposal,
+        timeout_ms: 5_000,
+    };
     RpcClient::to_peer(peer_address, &leader.id, key)
         .call("Peer/Propose", message, TIMEOUT)
         .map(parse_response)

@@ -34,8 +34,15 @@ impl FixedCluster {
         let clock = FakeClock::new();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         clock.set_offset(unix_seconds - i64::try_from(now).unwrap());
-        let dir = tempfile::Builder::new().prefix("warren-upgrade-").tempdir().unwrap();
-        Self { processes: Vec::new(), clock, dir }
+        let dir = tempfile::Builder::new()
+            .prefix("warren-upgrade-")
+            .tempdir()
+            .unwrap();
+        Self {
+            processes: Vec::new(),
+            clock,
+            dir,
+        }
     }
 
     pub(super) fn path(&self, name: &str) -> String {
@@ -53,8 +60,15 @@ impl FixedCluster {
     /// Starts the gateway and waits until it is ready.
     pub(super) fn start_gateway(&mut self, flags: &[&str]) {
         let listen = address(GATEWAY_PORT);
-        self.start("gateway", &[&["gateway", "--listen", &listen, "--ingress-host", HOST], flags].concat())
-            .wait_ready();
+        self.start(
+            "gateway",
+            &[
+                &["gateway", "--listen", &listen, "--ingress-host", HOST],
+                flags,
+            ]
+            .concat(),
+        )
+        .wait_ready();
     }
 
     /// Starts `agent-NUMBER` without waiting for it.
@@ -64,14 +78,26 @@ impl FixedCluster {
         let url = gateway_url();
         let ca = self.ca();
         let key = self.path("site.key");
-        let identity = ["agent", "--name", &name, "--peer-listen", &peer, "--site-key", &key];
-        self.start(&name, &[&identity[..], &["--gateway", &url, "--ca", &ca], flags].concat())
+        let identity = [
+            "agent",
+            "--name",
+            &name,
+            "--peer-listen",
+            &peer,
+            "--site-key",
+            &key,
+        ];
+        self.start(
+            &name,
+            &[&identity[..], &["--gateway", &url, "--ca", &ca], flags].concat(),
+        )
     }
 
     /// Starts `agent-NUMBER` with a new registration token, and waits until it is ready.
     pub(super) fn enroll_agent(&mut self, number: u16) {
         let created = self.run(&format!("tokens create --group {GROUP} --org-only"));
-        self.start_agent(number, &["--token", created["token"].as_str().unwrap()]).wait_ready();
+        self.start_agent(number, &["--token", created["token"].as_str().unwrap()])
+            .wait_ready();
     }
 
     fn start(&mut self, name: &str, args: &[&str]) -> &mut Process {
@@ -91,7 +117,8 @@ impl FixedCluster {
     /// Sends SIGTERM to every process and waits until all have exited.
     pub(super) fn stop(&mut self) {
         // A revoked agent has already exited.
-        self.processes.retain_mut(|process| process.exit_status().is_none());
+        self.processes
+            .retain_mut(|process| process.exit_status().is_none());
         self.processes.iter().for_each(Process::terminate);
         for mut process in self.processes.drain(..) {
             process.wait(TIMEOUT);
@@ -114,20 +141,34 @@ impl FixedCluster {
     /// Runs a CLI command as the first admin and returns its JSON output, or null. Arguments are separated by
     /// spaces. Panics if the command fails.
     pub(super) fn run(&self, line: &str) -> Value {
-        self.try_run(line).assert_success().try_json().unwrap_or_default()
+        self.try_run(line)
+            .assert_success()
+            .try_json()
+            .unwrap_or_default()
     }
 
     pub(super) fn try_run(&self, line: &str) -> CliOutput {
         let mut cli = self.warren();
-        cli.env("WARREN_API", gateway_url()).env("WARREN_CA", self.ca());
-        cli.env("WARREN_TOKEN", format!("@{}", self.path("gateway/data/admin.token")));
-        CliOutput::from(cli.args(line.split_whitespace()).args(["--output", "json"]).output().unwrap())
+        cli.env("WARREN_API", gateway_url())
+            .env("WARREN_CA", self.ca());
+        cli.env(
+            "WARREN_TOKEN",
+            format!("@{}", self.path("gateway/data/admin.token")),
+        );
+        CliOutput::from(
+            cli.args(line.split_whitespace())
+                .args(["--output", "json"])
+                .output()
+                .unwrap(),
+        )
     }
 
     /// A command that runs the binary with the cluster's clock.
     pub(super) fn warren(&self) -> Command {
         let mut command = warren_in(&self.clock.launch_env());
-        command.env_remove("XDG_CONFIG_HOME").env("HOME", self.dir.path());
+        command
+            .env_remove("XDG_CONFIG_HOME")
+            .env("HOME", self.dir.path());
         command
     }
 

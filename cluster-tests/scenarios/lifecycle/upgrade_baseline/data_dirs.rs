@@ -43,17 +43,61 @@ struct View {
 }
 
 const VIEWS: &[View] = &[
-    View { command: "config get --group site", pointer: "", fields: &[] },
-    View { command: "config history --group site", pointer: "", fields: &["revision", "author", "created"] },
-    View { command: "resources list --group site", pointer: "", fields: &["name", "listen", "revision"] },
-    View { command: "secrets list --group site", pointer: "", fields: &[] },
-    View { command: "groups status site", pointer: "/members", fields: &["id", "weight", "tier"] },
-    View { command: "agents list", pointer: "", fields: &["id", "name", "enrolled", "certificate_expires"] },
-    View { command: "tokens list --group site", pointer: "", fields: &["id", "uses", "expires"] },
-    View { command: "callers list", pointer: "", fields: &[] },
-    View { command: "users list", pointer: "", fields: &[] },
-    View { command: "customers list", pointer: "", fields: &[] },
-    View { command: "audit list", pointer: "", fields: &[] },
+    View {
+        command: "config get --group site",
+        pointer: "",
+        fields: &[],
+    },
+    View {
+        command: "config history --group site",
+        pointer: "",
+        fields: &["revision", "author", "created"],
+    },
+    View {
+        command: "resources list --group site",
+        pointer: "",
+        fields: &["name", "listen", "revision"],
+    },
+    View {
+        command: "secrets list --group site",
+        pointer: "",
+        fields: &[],
+    },
+    View {
+        command: "groups status site",
+        pointer: "/members",
+        fields: &["id", "weight", "tier"],
+    },
+    View {
+        command: "agents list",
+        pointer: "",
+        fields: &["id", "name", "enrolled", "certificate_expires"],
+    },
+    View {
+        command: "tokens list --group site",
+        pointer: "",
+        fields: &["id", "uses", "expires"],
+    },
+    View {
+        command: "callers list",
+        pointer: "",
+        fields: &[],
+    },
+    View {
+        command: "users list",
+        pointer: "",
+        fields: &[],
+    },
+    View {
+        command: "customers list",
+        pointer: "",
+        fields: &[],
+    },
+    View {
+        command: "audit list",
+        pointer: "",
+        fields: &[],
+    },
 ];
 
 #[test]
@@ -74,7 +118,12 @@ fn cluster_resumes_from_postgres_store() {
     fs::remove_file(cluster.path("gateway/data/gateway.db")).unwrap();
     postgres.sql(&fs::read_to_string(cluster.path("postgres.sql")).unwrap());
     let key = cluster.path("gateway/data/operator.key");
-    cluster.start_gateway(&["--store", &postgres.url("postgres"), "--operator-key-file", &key]);
+    cluster.start_gateway(&[
+        "--store",
+        &postgres.url("postgres"),
+        "--operator-key-file",
+        &key,
+    ]);
     verify(cluster);
 }
 
@@ -98,13 +147,18 @@ fn prepare() -> MutexGuard<'static, ()> {
 fn restore() -> FixedCluster {
     let cluster = FixedCluster::new(RESTORE_TIME);
     let mut tar = Command::new("tar");
-    run(tar.arg("-xzf").arg(baseline_path(ARCHIVE)).args(["--no-same-owner", "-C", &cluster.path("")]));
+    run(tar.arg("-xzf").arg(baseline_path(ARCHIVE)).args([
+        "--no-same-owner",
+        "-C",
+        &cluster.path(""),
+    ]));
     cluster
 }
 
 /// Starts the restored agents, and checks that the cluster has kept its state and still works.
 fn verify(mut cluster: FixedCluster) {
-    let expected: Value = serde_json::from_slice(&fs::read(cluster.path("expected.json")).unwrap()).unwrap();
+    let expected: Value =
+        serde_json::from_slice(&fs::read(cluster.path("expected.json")).unwrap()).unwrap();
     for number in 1..=3 {
         cluster.start_agent(number, &[]);
     }
@@ -113,12 +167,20 @@ fn verify(mut cluster: FixedCluster) {
     for view in VIEWS {
         let stored = &expected["views"][view.command];
         let mut current = Value::Null;
-        assert!(!stored.is_null(), "the baseline lacks `{}`; {ADVICE}", view.command);
+        assert!(
+            !stored.is_null(),
+            "the baseline lacks `{}`; {ADVICE}",
+            view.command
+        );
         let unchanged = poll_until(TIMEOUT, || {
             current = view.read(&cluster);
             is_subset(stored, &current).then_some(())
         });
-        assert!(unchanged.is_some(), "`{}` was {stored:#} and is {current:#}; {ADVICE}", view.command);
+        assert!(
+            unchanged.is_some(),
+            "`{}` was {stored:#} and is {current:#}; {ADVICE}",
+            view.command
+        );
     }
     assert_eq!(cluster.run("agents list")[2]["status"], "disabled");
     assert_eq!(cluster.run("agents list")[3]["status"], "revoked");
@@ -128,13 +190,28 @@ fn verify(mut cluster: FixedCluster) {
     });
     // By curl's clock, the gateway's certificate has expired. The CLI has already verified it.
     let mut curl = Command::new("curl");
-    curl.args(["--silent", "--insecure", "--noproxy", "*", &format!("https://{}/", address(HTTP_PORT))]);
-    curl.args(["--oauth2-bearer", expected["caller_token"].as_str().unwrap()]);
-    eventually("the caller's token is accepted and the sealed secret is sent", TIMEOUT, || {
-        let request = CliOutput::from(curl.output().unwrap()).stdout;
-        // app:hunter2
-        request.contains("Authorization: Basic YXBwOmh1bnRlcjI=").then_some(())
-    });
+    curl.args([
+        "--silent",
+        "--insecure",
+        "--noproxy",
+        "*",
+        &format!("https://{}/", address(HTTP_PORT)),
+    ]);
+    curl.args([
+        "--oauth2-bearer",
+        expected["caller_token"].as_str().unwrap(),
+    ]);
+    eventually(
+        "the caller's token is accepted and the sealed secret is sent",
+        TIMEOUT,
+        || {
+            let request = CliOutput::from(curl.output().unwrap()).stdout;
+            // app:hunter2
+            request
+                .contains("Authorization: Basic YXBwOmh1bnRlcjI=")
+                .then_some(())
+        },
+    );
 
     // The restored log accepts writes, and the restored keys can sign tokens and certificates.
     cluster.run("config rollback 1 --group site");
@@ -146,7 +223,10 @@ fn verify(mut cluster: FixedCluster) {
 fn record() {
     let mut cluster = FixedCluster::new(RECORD_TIME);
     cluster.start_gateway(&[]);
-    let key = cluster.write("site.key", cluster.run("site-key new")["key"].as_str().unwrap());
+    let key = cluster.write(
+        "site.key",
+        cluster.run("site-key new")["key"].as_str().unwrap(),
+    );
     cluster.run(&format!("groups create {GROUP}"));
     for number in 1..=4 {
         cluster.enroll_agent(number);
@@ -163,21 +243,50 @@ fn record() {
         "secrets set shop --group site --from-file {secret} --site-key {key} --for {http} --min-tls none"
     ));
     for (name, port, flags) in [
-        ("echo", ECHO_PORT, format!("--target {echo} --policy round_robin --description example")),
+        (
+            "echo",
+            ECHO_PORT,
+            format!("--target {echo} --policy round_robin --description example"),
+        ),
         ("shop", HTTP_PORT, format!("--target {http} --http {login}")),
-        ("orders", 19013, format!("--target {http} --health-check off --postgres {login},database=orders")),
-        ("stock", 19014, format!("--target {http} --health-check off --mysql {login}")),
-        ("ledger", 19015, format!("--target {http} --health-check off --sqlserver {login}")),
-        ("deleted", 19016, format!("--target {echo} --callers 10.1.0.0/16")),
+        (
+            "orders",
+            19013,
+            format!("--target {http} --health-check off --postgres {login},database=orders"),
+        ),
+        (
+            "stock",
+            19014,
+            format!("--target {http} --health-check off --mysql {login}"),
+        ),
+        (
+            "ledger",
+            19015,
+            format!("--target {http} --health-check off --sqlserver {login}"),
+        ),
+        (
+            "deleted",
+            19016,
+            format!("--target {echo} --callers 10.1.0.0/16"),
+        ),
     ] {
-        cluster.run(&format!("resources create {name} --group site --listen {} {flags}", address(port)));
+        cluster.run(&format!(
+            "resources create {name} --group site --listen {} {flags}",
+            address(port)
+        ));
     }
     cluster.run("resources update echo --group site --health-check 30s");
     cluster.run("resources delete deleted --group site");
     let original = cluster.run("config get --group site");
-    let edited = cluster.write("config.json", &original["config"].to_string().replace("example", "edited"));
+    let edited = cluster.write(
+        "config.json",
+        &original["config"].to_string().replace("example", "edited"),
+    );
     cluster.run(&format!("config set --group site --file {edited}"));
-    cluster.run(&format!("config rollback {} --group site", original["revision"]));
+    cluster.run(&format!(
+        "config rollback {} --group site",
+        original["revision"]
+    ));
     cluster.run("agents weight agent-1 50");
     cluster.run("agents tier agent-2 1");
     cluster.run("agents disable agent-3");
@@ -186,15 +295,28 @@ fn record() {
     let caller = cluster.run("callers create etl --allow site/shop");
     cluster.wait_for_members(3);
 
-    let views: Value = VIEWS.iter().map(|view| (view.command, view.read(&cluster))).collect();
+    let views: Value = VIEWS
+        .iter()
+        .map(|view| (view.command, view.read(&cluster)))
+        .collect();
     let expected = json!({ "views": views, "caller_token": caller["token"] });
     cluster.write("expected.json", &format!("{expected:#}\n"));
     cluster.stop();
     cluster.write("postgres.sql", &dump_as_postgres(&cluster));
 
     let mut tar = Command::new("tar");
-    tar.arg("-czf").arg(baseline_path(ARCHIVE)).args(["--owner=0", "--group=0", "-C", &cluster.path("")]);
-    tar.args(["gateway/data", "agent-1/data", "agent-2/data", "agent-3/data"]);
+    tar.arg("-czf").arg(baseline_path(ARCHIVE)).args([
+        "--owner=0",
+        "--group=0",
+        "-C",
+        &cluster.path(""),
+    ]);
+    tar.args([
+        "gateway/data",
+        "agent-1/data",
+        "agent-2/data",
+        "agent-3/data",
+    ]);
     run(tar.args(["site.key", "postgres.sql", "expected.json"]));
 }
 
@@ -207,8 +329,12 @@ fn dump_as_postgres(cluster: &FixedCluster) -> String {
     let key = cluster.path("gateway/data/operator.key");
     let gateway = ["gateway", "--data-dir", &data, "--operator-key-file", &key];
     run(cluster.warren().args(gateway).args(["--export", &export]));
-    run(cluster.warren().args(gateway).args(["--store", &url, "--import", &export]));
-    let dump = run(Command::new(postgres.tool_path("pg_dump")).args(["--inserts", "--no-owner", &url]));
+    run(cluster
+        .warren()
+        .args(gateway)
+        .args(["--store", &url, "--import", &export]));
+    let dump =
+        run(Command::new(postgres.tool_path("pg_dump")).args(["--inserts", "--no-owner", &url]));
     // Other versions of PostgreSQL may not know these psql commands and settings.
     let is_portable = |line: &&str| !line.starts_with('\\') && !line.starts_with("SET ");
     dump.split_inclusive('\n').filter(is_portable).collect()
@@ -216,12 +342,21 @@ fn dump_as_postgres(cluster: &FixedCluster) -> String {
 
 impl View {
     fn read(&self, cluster: &FixedCluster) -> Value {
-        let mut value = cluster.run(self.command).pointer(self.pointer).unwrap().clone();
+        let mut value = cluster
+            .run(self.command)
+            .pointer(self.pointer)
+            .unwrap()
+            .clone();
         if !self.fields.is_empty() {
             for item in value.as_array_mut().unwrap() {
                 let item = item.as_object_mut().unwrap();
                 item.retain(|field, _| self.fields.contains(&field.as_str()));
-                assert_eq!(item.len(), self.fields.len(), "`{}` lacks a field: {item:?}", self.command);
+                assert_eq!(
+                    item.len(),
+                    self.fields.len(),
+                    "`{}` lacks a field: {item:?}",
+                    self.command
+                );
             }
         }
         value
@@ -231,12 +366,15 @@ impl View {
 /// Whether `current` equals `stored`, apart from object fields that only `current` has.
 fn is_subset(stored: &Value, current: &Value) -> bool {
     match (stored, current) {
-        (Value::Object(fields), Value::Object(_)) => {
-            fields.iter().all(|(name, value)| is_subset(value, &current[name]))
-        }
+        (Value::Object(fields), Value::Object(_)) => fields
+            .iter()
+            .all(|(name, value)| is_subset(value, &current[name])),
         (Value::Array(stored), Value::Array(current)) => {
             stored.len() == current.len()
-                && stored.iter().zip(current).all(|(stored, current)| is_subset(stored, current))
+                && stored
+                    .iter()
+                    .zip(current)
+                    .all(|(stored, current)| is_subset(stored, current))
         }
         _ => stored == current,
     }
@@ -244,5 +382,7 @@ fn is_subset(stored: &Value, current: &Value) -> bool {
 
 /// Runs a command that must succeed, and returns its standard output.
 fn run(command: &mut Command) -> String {
-    CliOutput::from(command.output().unwrap()).assert_success().stdout
+    CliOutput::from(command.output().unwrap())
+        .assert_success()
+        .stdout
 }

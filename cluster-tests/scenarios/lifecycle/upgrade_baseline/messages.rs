@@ -23,7 +23,10 @@ fn control_and_peer_messages_decode_to_the_same_values() {
         from_log_id: 2,
         to_log_id: 3,
     };
-    let append = v1::RaftMessage { envelope: Some(envelope), payload: "{}".into() };
+    let append = v1::RaftMessage {
+        envelope: Some(envelope),
+        payload: "{}".into(),
+    };
     let ping = v1::PingResponse {
         term: 4,
         leader: AGENT.into(),
@@ -39,7 +42,11 @@ fn control_and_peer_messages_decode_to_the_same_values() {
         quorum: true,
         ..Default::default()
     };
-    let trust = v1::UpdateTrustRequest { revoked: vec![OTHER_AGENT.into()], epoch: 8, ..Default::default() };
+    let trust = v1::UpdateTrustRequest {
+        revoked: vec![OTHER_AGENT.into()],
+        epoch: 8,
+        ..Default::default()
+    };
 
     let current = json!({
         "RaftMessage": BASE64_STANDARD.encode(append.encode_to_vec()),
@@ -64,5 +71,9 @@ fn stored_bytes(stored: &Value) -> Vec<u8> {
 
 #[track_caller]
 fn assert_decodes_to<M: Message + Default + PartialEq + Debug>(stored: &Value, expected: &M) {
-    assert_eq!(&M::decode(&stored_bytes(stored)[..]).unwrap(), expected, "{ADVICE}");
+    assert_eq!(
+        &M::decode(&stored_bytes(stored)[..]).unwrap(),
+        expected,
+        "{ADVICE}"
+    );
 }

@@ -10,15 +10,27 @@ fn protobuf_schema_has_only_additions() {
     let mut current = BTreeSet::new();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto")).unwrap() {
         let path = entry.unwrap().path();
-        if path.extension().is_some_and(|extension| extension == "proto") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "proto")
+        {
             current.extend(declarations(&fs::read_to_string(path).unwrap()));
         }
     }
     let lines: Vec<_> = current.iter().map(|line| format!("{line}\n")).collect();
     let baseline = pinned_text("protobuf-schema.txt", &lines.concat());
-    assert!(baseline.contains("warren.v1.Peer: rpc Append("), "the baseline lacks the peer service");
-    let missing: Vec<_> = baseline.lines().filter(|line| !current.contains(*line)).collect();
-    assert!(missing.is_empty(), "changed or removed: {missing:#?}\n{ADVICE}");
+    assert!(
+        baseline.contains("warren.v1.Peer: rpc Append("),
+        "the baseline lacks the peer service"
+    );
+    let missing: Vec<_> = baseline
+        .lines()
+        .filter(|line| !current.contains(*line))
+        .collect();
+    assert!(
+        missing.is_empty(),
+        "changed or removed: {missing:#?}\n{ADVICE}"
+    );
 }
 
 #[test]
@@ -33,12 +45,21 @@ fn declarations_have_their_scope_and_no_comments_or_options() {
         service S {
           rpc Get(A) returns (stream A) { option (google.api.http) = { get: "/v1/{b}" }; }
         }"#;
-    assert_eq!(declarations(source), ["p.v1.A.kind: string b = 1", "p.v1.S: rpc Get(A) returns (stream A)"]);
+    assert_eq!(
+        declarations(source),
+        [
+            "p.v1.A.kind: string b = 1",
+            "p.v1.S: rpc Get(A) returns (stream A)"
+        ]
+    );
 }
 
 /// Lists a file's fields, enum values and methods as `SCOPE: DECLARATION`.
 fn declarations(source: &str) -> Vec<String> {
-    let code: Vec<_> = source.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
+    let code: Vec<_> = source
+        .lines()
+        .map(|line| line.split("//").next().unwrap_or_default())
+        .collect();
     let mut scopes = Vec::new();
     let mut found = Vec::new();
     for part in code.join(" ").split_inclusive(['{', '}', ';']) {

@@ -71,9 +71,15 @@ impl Collector {
         let listener = runtime.block_on(TcpListener::bind(address)).unwrap();
         let address = listener.local_addr().unwrap();
         let service = TraceServiceServer::new(store.clone());
-        let serve = Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener));
+        let serve = Server::builder()
+            .add_service(service)
+            .serve_with_incoming(TcpIncoming::from(listener));
         runtime.spawn(serve);
-        Self { address, store, runtime }
+        Self {
+            address,
+            store,
+            runtime,
+        }
     }
 
     pub(super) fn url(&self) -> String {
@@ -83,7 +89,10 @@ impl Collector {
     /// Also serves the collector over TLS and returns the URL. Writes a new CA certificate to `root`.
     pub(super) fn serve_https(&self, root: &Path) -> String {
         let acceptor = TlsAcceptor::from(Arc::new(server_config(root)));
-        let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener = self
+            .runtime
+            .block_on(TcpListener::bind("127.0.0.1:0"))
+            .unwrap();
         let https = listener.local_addr().unwrap();
         let plain = self.address;
         self.runtime.spawn(async move {
@@ -91,7 +100,9 @@ impl Collector {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     // The handshake fails if the client does not trust the CA.
-                    let Ok(mut outer) = acceptor.accept(socket).await else { return };
+                    let Ok(mut outer) = acceptor.accept(socket).await else {
+                        return;
+                    };
                     let mut inner = TcpStream::connect(plain).await.unwrap();
                     let _ = tokio::io::copy_bidirectional(&mut outer, &mut inner).await;
                 });
@@ -110,7 +121,10 @@ impl Collector {
     }
 
     pub(super) fn spans_of_trace(&self, trace: &str) -> Vec<Span> {
-        self.spans().into_iter().filter(|span| span.trace == trace).collect()
+        self.spans()
+            .into_iter()
+            .filter(|span| span.trace == trace)
+            .collect()
     }
 }
 
@@ -120,13 +134,22 @@ impl TraceService for SpanStore {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let token = request.metadata().get("authorization").map(|token| token.to_str().unwrap().to_owned());
+        let token = request
+            .metadata()
+            .get("authorization")
+            .map(|token| token.to_str().unwrap().to_owned());
         for all in request.into_inner().resource_spans {
             let resource = attributes_to_map(all.resource.unwrap_or_default().attributes);
             let service = resource["service.name"].clone();
-            self.tokens.lock().unwrap().extend(token.clone().map(|token| (service, token)));
+            self.tokens
+                .lock()
+                .unwrap()
+                .extend(token.clone().map(|token| (service, token)));
             let spans = all.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            self.spans.lock().unwrap().extend(spans.map(|span| Span::from_proto(span, &resource)));
+            self.spans
+                .lock()
+                .unwrap()
+                .extend(spans.map(|span| Span::from_proto(span, &resource)));
         }
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
@@ -134,14 +157,22 @@ impl TraceService for SpanStore {
 
 impl Span {
     fn from_proto(span: Message, resource: &BTreeMap<String, String>) -> Self {
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = |bytes: &[u8]| {
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
+        };
         Self {
             service: resource["service.name"].clone(),
             trace: hex(&span.trace_id),
             id: hex(&span.span_id),
             parent: hex(&span.parent_span_id),
             kind: span.kind(),
-            is_error: span.status.as_ref().is_some_and(|status| status.code() == StatusCode::Error),
+            is_error: span
+                .status
+                .as_ref()
+                .is_some_and(|status| status.code() == StatusCode::Error),
             start_ns: span.start_time_unix_nano,
             end_ns: span.end_time_unix_nano,
             name: span.name,
@@ -157,7 +188,10 @@ fn attributes_to_map(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
         Some(Value::IntValue(number)) => number.to_string(),
         other => format!("{other:?}"),
     };
-    attributes.into_iter().map(|one| (one.key, text(one.value.and_then(|value| value.value)))).collect()
+    attributes
+        .into_iter()
+        .map(|one| (one.key, text(one.value.and_then(|value| value.value))))
+        .collect()
 }
 
 /// Returns a TLS config for 127.0.0.1, signed by a new CA whose certificate is written to `root`.
@@ -166,11 +200,16 @@ fn server_config(root: &Path) -> ServerConfig {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     // Each CA needs a distinct name. Otherwise clients report a bad signature instead of an unknown issuer.
-    params.distinguished_name.push(DnType::CommonName, format!("root in {}", root.display()));
+    params
+        .distinguished_name
+        .push(DnType::CommonName, format!("root in {}", root.display()));
     fs::write(root, params.self_signed(&root_key).unwrap().pem()).unwrap();
     let issuer = Issuer::new(params, root_key);
     let key = KeyPair::generate().unwrap();
-    let leaf = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
+    let leaf = CertificateParams::new(["127.0.0.1".to_owned()])
+        .unwrap()
+        .signed_by(&key, &issuer)
+        .unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut config = ServerConfig::builder()
         .with_no_client_auth()

@@ -38,9 +38,7 @@ enum ServerChange {
     /// Restarts the server as a standby, and promotes it.
     Promotion,
     /// Changes the password in the agent's file and at the server.
-    Rotation {
-        is_secret_first: bool,
-    },
+    Rotation { is_secret_first: bool },
 }
 
 /// The output of a login and its query, or the client's error without the server's address.
@@ -59,8 +57,12 @@ trait DatabaseUnderTest {
     fn set_standby(&self, is_standby: bool);
     fn secret_file(&self) -> PathBuf;
     /// Generates a login. Returns its description, and its results directly and through Warren.
-    fn log_in(&self, run: &mut DifferentialRun, password: &str, database: &str)
-    -> (String, [LoginResult; 2]);
+    fn log_in(
+        &self,
+        run: &mut DifferentialRun,
+        password: &str,
+        database: &str,
+    ) -> (String, [LoginResult; 2]);
 }
 
 /// What the test knows about the server and the agent.
@@ -82,8 +84,9 @@ impl ChangeSchedule {
             self.remaining.shuffle(rng);
         }
         // A stopped server and a standby accept no other changes.
-        if let Some(change) =
-            self.open.pop_if(|last| matches!(last, ServerChange::Outage | ServerChange::Promotion))
+        if let Some(change) = self
+            .open
+            .pop_if(|last| matches!(last, ServerChange::Outage | ServerChange::Promotion))
         {
             return (change, false);
         }
@@ -106,13 +109,20 @@ impl ChangeSchedule {
     /// Returns the password that a direct client uses: the newest one that both the site and the server know,
     /// or the site's if there is none.
     fn site_password(&self) -> String {
-        let is_rotating = self.open.iter().any(|change| matches!(change, ServerChange::Rotation { .. }));
+        let is_rotating = self
+            .open
+            .iter()
+            .any(|change| matches!(change, ServerChange::Rotation { .. }));
         nth_password(self.rotations - u32::from(is_rotating))
     }
 }
 
 fn nth_password(rotations: u32) -> String {
-    if rotations == 0 { PASSWORD.to_owned() } else { format!("password-{rotations}") }
+    if rotations == 0 {
+        PASSWORD.to_owned()
+    } else {
+        format!("password-{rotations}")
+    }
 }
 
 fn compare_logins<D: DatabaseUnderTest>(name: &'static str, server: &D) {
@@ -136,30 +146,39 @@ fn compare_logins<D: DatabaseUnderTest>(name: &'static str, server: &D) {
                 schedule.has_logged_in = false;
             }
         }
-        let is_secret_outdated = schedule.open.contains(&ServerChange::Rotation { is_secret_first: false });
-        for database in ["shop", *["", "shop", "scratch"].choose(&mut run.rng).unwrap()] {
+        let is_secret_outdated = schedule.open.contains(&ServerChange::Rotation {
+            is_secret_first: false,
+        });
+        for database in [
+            "shop",
+            *["", "shop", "scratch"].choose(&mut run.rng).unwrap(),
+        ] {
             let (login, [direct, mut through_warren]) =
                 server.log_in(&mut run, &schedule.site_password(), database);
             schedule.has_logged_in |= through_warren.is_ok();
             if let (Err(expected), Err(error)) = (&direct, &through_warren) {
-                let difference = if is_secret_outdated && error.contains("rejected the login for user `app`")
-                {
-                    Some(if expected.contains(D::PASSWORD_ERROR) {
-                        "db-site-password"
+                let difference =
+                    if is_secret_outdated && error.contains("rejected the login for user `app`") {
+                        Some(if expected.contains(D::PASSWORD_ERROR) {
+                            "db-site-password"
+                        } else {
+                            "db-password-pause"
+                        })
                     } else {
-                        "db-password-pause"
-                    })
-                } else {
-                    (expected.contains(D::CONNECT_ERROR) && error.contains("refused the connection"))
+                        (expected.contains(D::CONNECT_ERROR)
+                            && error.contains("refused the connection"))
                         .then_some("db-unreachable")
-                };
+                    };
                 if let Some(id) = difference {
                     run.excuse(id);
                     through_warren.clone_from(&direct);
                 }
             }
             let step = if begins { "begin" } else { "end" };
-            let operation = format!("{step} {change:?}, then log in with {login}; open: {:?}", schedule.open);
+            let operation = format!(
+                "{step} {change:?}, then log in with {login}; open: {:?}",
+                schedule.open
+            );
             run.compare(operation, &direct, &through_warren);
         }
     }
@@ -181,11 +200,23 @@ impl DatabaseUnderTest for PostgresFixture {
 
     fn changes(&self) -> Vec<ServerChange> {
         let statements = [
-            ("ALTER ROLE app SET work_mem = '7MB'", "ALTER ROLE app RESET ALL"),
-            ("ALTER DATABASE shop SET default_transaction_read_only = on", "ALTER DATABASE shop RESET ALL"),
-            ("REVOKE CONNECT ON DATABASE shop FROM PUBLIC, app", "GRANT CONNECT ON DATABASE shop TO app"),
+            (
+                "ALTER ROLE app SET work_mem = '7MB'",
+                "ALTER ROLE app RESET ALL",
+            ),
+            (
+                "ALTER DATABASE shop SET default_transaction_read_only = on",
+                "ALTER DATABASE shop RESET ALL",
+            ),
+            (
+                "REVOKE CONNECT ON DATABASE shop FROM PUBLIC, app",
+                "GRANT CONNECT ON DATABASE shop TO app",
+            ),
             ("ALTER ROLE app NOLOGIN", "ALTER ROLE app LOGIN"),
-            ("ALTER ROLE app CONNECTION LIMIT 0", "ALTER ROLE app CONNECTION LIMIT -1"),
+            (
+                "ALTER ROLE app CONNECTION LIMIT 0",
+                "ALTER ROLE app CONNECTION LIMIT -1",
+            ),
             ("CREATE DATABASE scratch", "DROP DATABASE scratch"),
         ];
         [common_changes(&statements), vec![ServerChange::Promotion]].concat()
@@ -200,11 +231,19 @@ impl DatabaseUnderTest for PostgresFixture {
     }
 
     fn set_running(&self, is_running: bool) {
-        if is_running { self.database.launch() } else { self.database.stop() }
+        if is_running {
+            self.database.launch()
+        } else {
+            self.database.stop()
+        }
     }
 
     fn set_standby(&self, is_standby: bool) {
-        if is_standby { self.database.restart_as_standby() } else { self.database.promote() }
+        if is_standby {
+            self.database.restart_as_standby()
+        } else {
+            self.database.promote()
+        }
     }
 
     fn secret_file(&self) -> PathBuf {
@@ -220,7 +259,9 @@ impl DatabaseUnderTest for PostgresFixture {
         const QUERY: &str = "SELECT current_user, current_database(), pg_is_in_recovery(), \
             current_setting('work_mem'), current_setting('transaction_read_only'), \
             current_setting('application_name')";
-        let wanted = ["any", "any", "read-write", "standby"].choose(&mut run.rng).unwrap();
+        let wanted = ["any", "any", "read-write", "standby"]
+            .choose(&mut run.rng)
+            .unwrap();
         let options = |database| format!("target_session_attrs={wanted} dbname='{database}'");
         let direct = format!(
             "{} user=app port={} sslmode=require sslrootcert=/nonexistent",
@@ -228,9 +269,11 @@ impl DatabaseUnderTest for PostgresFixture {
             self.database.port()
         );
         // Warren goes first, so that it has the least time to notice the change.
-        let [through_warren, direct] =
-            [self.psql(&self.token, &options(database), QUERY), self.psql(password, &direct, QUERY)]
-                .map(|psql| run_client(psql, " failed: "));
+        let [through_warren, direct] = [
+            self.psql(&self.token, &options(database), QUERY),
+            self.psql(password, &direct, QUERY),
+        ]
+        .map(|psql| run_client(psql, " failed: "));
         let direct = direct.map(|row| {
             run.excuse("db-caller-name");
             row + " (etl)"
@@ -248,10 +291,19 @@ impl DatabaseUnderTest for MysqlFixture {
             ("SET GLOBAL autocommit = 0", "SET GLOBAL autocommit = 1"),
             // This is how a replica is promoted.
             ("SET GLOBAL read_only = 1", "SET GLOBAL read_only = 0"),
-            ("REVOKE ALL ON shop.* FROM app@'%'", "GRANT ALL ON shop.* TO app@'%'"),
-            ("ALTER USER app@'%' ACCOUNT LOCK", "ALTER USER app@'%' ACCOUNT UNLOCK"),
+            (
+                "REVOKE ALL ON shop.* FROM app@'%'",
+                "GRANT ALL ON shop.* TO app@'%'",
+            ),
+            (
+                "ALTER USER app@'%' ACCOUNT LOCK",
+                "ALTER USER app@'%' ACCOUNT UNLOCK",
+            ),
             ("DROP DATABASE shop", "CREATE DATABASE shop"),
-            ("CREATE DATABASE scratch; GRANT ALL ON scratch.* TO app@'%'", "DROP DATABASE scratch"),
+            (
+                "CREATE DATABASE scratch; GRANT ALL ON scratch.* TO app@'%'",
+                "DROP DATABASE scratch",
+            ),
         ])
     }
 
@@ -264,7 +316,11 @@ impl DatabaseUnderTest for MysqlFixture {
     }
 
     fn set_running(&self, is_running: bool) {
-        if is_running { self.database.launch() } else { self.database.shut_down() }
+        if is_running {
+            self.database.launch()
+        } else {
+            self.database.shut_down()
+        }
     }
 
     fn set_standby(&self, _: bool) {
@@ -284,26 +340,42 @@ impl DatabaseUnderTest for MysqlFixture {
         const QUERY: &str = "SELECT CURRENT_USER(), DATABASE(), @@read_only, @@autocommit";
         let option = format!("--database={database}");
         let mut direct = mysql_client(&["--host=127.0.0.1", "--user=app", "-e", QUERY]);
-        direct.env("MYSQL_PWD", password).arg(format!("--port={}", self.database.port()));
+        direct
+            .env("MYSQL_PWD", password)
+            .arg(format!("--port={}", self.database.port()));
         // Without a CA file, the client spends most of its time loading the system's.
-        direct.arg(format!("--ssl-ca={}", self.database.certificate().display()));
+        direct.arg(format!(
+            "--ssl-ca={}",
+            self.database.certificate().display()
+        ));
         direct.arg(format!("--database={}", direct_database(run, database)));
-        let [through_warren, direct] = [self.client_command(&self.token, &[&option], QUERY), direct]
-            .map(|client| run_client(client, "ERROR "));
+        let [through_warren, direct] =
+            [self.client_command(&self.token, &[&option], QUERY), direct]
+                .map(|client| run_client(client, "ERROR "));
         (option, [direct, through_warren])
     }
 }
 
 fn common_changes(statements: &[(&'static str, &'static str)]) -> Vec<ServerChange> {
     let rotations = [true, false].map(|is_secret_first| ServerChange::Rotation { is_secret_first });
-    let statements = statements.iter().map(|&(begin, end)| ServerChange::Sql { begin, end });
-    statements.chain(rotations).chain([ServerChange::Outage]).collect()
+    let statements = statements
+        .iter()
+        .map(|&(begin, end)| ServerChange::Sql { begin, end });
+    statements
+        .chain(rotations)
+        .chain([ServerChange::Outage])
+        .collect()
 }
 
 /// Runs a client. Its error message begins after `prefix`.
 fn run_client(mut client: Command, prefix: &str) -> LoginResult {
     let result = stdout_or_stderr(&client.output().map_err(|error| error.to_string())?);
-    result.map_err(|error| error.split_once(prefix).map_or(&*error, |(_, message)| message).to_owned())
+    result.map_err(|error| {
+        error
+            .split_once(prefix)
+            .map_or(&*error, |(_, message)| message)
+            .to_owned()
+    })
 }
 
 #[test]

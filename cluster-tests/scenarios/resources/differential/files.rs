@@ -97,11 +97,25 @@ fn file_operations_match_a_local_directory() {
     let model = site.path("model");
     let config = site.path("agent.yaml");
     fs::create_dir(&folder).unwrap();
-    fs::write(&config, format!("folders: {{drop: {{path: '{}', writable: true}}}}", folder.display()))
-        .unwrap();
+    fs::write(
+        &config,
+        format!(
+            "folders: {{drop: {{path: '{}', writable: true}}}}",
+            folder.display()
+        ),
+    )
+    .unwrap();
     site.add_agent("agent", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);
-    site.run_json(&["resources", "create", "drop", "--group", "site", "--folder", "drop"]);
+    site.run_json(&[
+        "resources",
+        "create",
+        "drop",
+        "--group",
+        "site",
+        "--folder",
+        "drop",
+    ]);
     let (_connect, address) = start_connect(&site, "site/drop");
     let mut client = FolderClient::new(WireClient::new(address));
 
@@ -121,7 +135,8 @@ fn file_operations_match_a_local_directory() {
             )
         });
         for _ in 0..OPERATIONS_PER_CASE {
-            let (access, path, operation) = generate_operation(&mut run.rng, &names, &times, &model);
+            let (access, path, operation) =
+                generate_operation(&mut run.rng, &names, &times, &model);
             let description = format!("{access:?} {path:?} {operation:?}");
             let is_write = matches!(operation, FileOperation::Write(..));
             let old_etag = is_write.then(|| client.etag(&path)).flatten();
@@ -136,7 +151,11 @@ fn file_operations_match_a_local_directory() {
             };
             let expected_tree = read_tree(&model, "case");
             let tree = read_tree(&folder, "case");
-            run.compare(description, &(expected, true, &expected_tree), &(outcome, has_new_etag, &tree));
+            run.compare(
+                description,
+                &(expected, true, &expected_tree),
+                &(outcome, has_new_etag, &tree),
+            );
             if expected_tree != tree {
                 break;
             }
@@ -151,7 +170,8 @@ fn compare_special_names(run: &mut DifferentialRun, client: &mut FolderClient, f
     for name in ["\u{dc}".as_bytes(), b".warren-part-1", b"\xff"] {
         let file = File::create(special.join(OsStr::from_bytes(name))).unwrap();
         if name == "\u{dc}".as_bytes() {
-            file.set_modified(SystemTime::UNIX_EPOCH - Duration::from_secs(9)).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH - Duration::from_secs(9))
+                .unwrap();
         }
     }
     symlink("\u{dc}", special.join("link")).unwrap();
@@ -164,16 +184,30 @@ fn compare_special_names(run: &mut DifferentialRun, client: &mut FolderClient, f
             _ => run.excuse("files-s3-names"),
         }
         let listing = client.apply(access, "special", &FileOperation::List);
-        run.compare(format!("{access:?} special names"), &FileOutcome::Listing(expected), &listing);
+        run.compare(
+            format!("{access:?} special names"),
+            &FileOutcome::Listing(expected),
+            &listing,
+        );
         run.excuse("files-unicode-forms");
         let read = client.apply(access, "special/U\u{308}", &FileOperation::Read(0));
-        run.compare(format!("{access:?} decomposed name"), &FileOutcome::Content(Content::default()), &read);
+        run.compare(
+            format!("{access:?} decomposed name"),
+            &FileOutcome::Content(Content::default()),
+            &read,
+        );
     }
 }
 
 fn generate_name(rng: &mut StdRng) -> String {
-    let name: String = (0..rng.random_range(1..5)).map(|_| pick(rng, &NAME_PARTS)).collect();
-    if matches!(name.as_str(), "." | "..") { generate_name(rng) } else { name }
+    let name: String = (0..rng.random_range(1..5))
+        .map(|_| pick(rng, &NAME_PARTS))
+        .collect();
+    if matches!(name.as_str(), "." | "..") {
+        generate_name(rng)
+    } else {
+        name
+    }
 }
 
 fn generate_operation(
@@ -184,21 +218,54 @@ fn generate_operation(
 ) -> (Access, String, FileOperation) {
     let [path, other]: [String; 2] = std::array::from_fn(|_| {
         let depth = pick(rng, &[1, 1, 2, 2, 3]);
-        (0..depth).fold("case".to_owned(), |path, _| format!("{path}/{}", pick(rng, names)))
+        (0..depth).fold("case".to_owned(), |path, _| {
+            format!("{path}/{}", pick(rng, names))
+        })
     });
-    let access = pick(rng, &[Access::WebDav, Access::WebDav, Access::S3, Access::S3Multipart]);
-    let file_len = model.join(&path).metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
+    let access = pick(
+        rng,
+        &[
+            Access::WebDav,
+            Access::WebDav,
+            Access::S3,
+            Access::S3Multipart,
+        ],
+    );
+    let file_len = model
+        .join(&path)
+        .metadata()
+        .ok()
+        .filter(|file| file.is_file())
+        .map(|file| file.len());
     let time = pick(rng, times);
     match rng.random_range(0..14) {
         0..5 => {
             let content = Content(vec![rng.random(); pick(rng, &[0, 10, 10, 10, 300_000])]);
-            let access = if rng.random_bool(0.2) { Access::Local } else { access };
-            (access, path, FileOperation::Write(content, rng.random_bool(0.7).then_some(time)))
+            let access = if rng.random_bool(0.2) {
+                Access::Local
+            } else {
+                access
+            };
+            (
+                access,
+                path,
+                FileOperation::Write(content, rng.random_bool(0.7).then_some(time)),
+            )
         }
-        5 | 6 => (access, path, FileOperation::Read(pick(rng, &[0, file_len.unwrap_or(0) as usize / 2]))),
+        5 | 6 => (
+            access,
+            path,
+            FileOperation::Read(pick(rng, &[0, file_len.unwrap_or(0) as usize / 2])),
+        ),
         7 => {
-            let mut dirs = Path::new(&path).ancestors().filter(|dir| model.join(dir).is_dir());
-            (access, dirs.next().unwrap().to_str().unwrap().to_owned(), FileOperation::List)
+            let mut dirs = Path::new(&path)
+                .ancestors()
+                .filter(|dir| model.join(dir).is_dir());
+            (
+                access,
+                dirs.next().unwrap().to_str().unwrap().to_owned(),
+                FileOperation::List,
+            )
         }
         8 => (Access::WebDav, path, FileOperation::CreateDir),
         9 if file_len.is_some() => (access, path, FileOperation::SetTime(time)),
@@ -226,7 +293,8 @@ fn apply_locally(
     let result = match operation {
         FileOperation::Write(content, time) => {
             create_parents(&path);
-            fs::write(&path, &content.0).and_then(|()| time.map_or(Ok(()), |time| set_time(&path, time)))
+            fs::write(&path, &content.0)
+                .and_then(|()| time.map_or(Ok(()), |time| set_time(&path, time)))
         }
         FileOperation::Read(start) => {
             let content = fs::read(path).map(|content| Content(content[*start..].to_vec()));
@@ -256,7 +324,11 @@ fn apply_locally(
                 run.excuse("files-overwrite");
                 remove(&to).unwrap();
             }
-            if matches!(operation, FileOperation::Copy(_)) { copy(&path, &to) } else { fs::rename(path, to) }
+            if matches!(operation, FileOperation::Copy(_)) {
+                copy(&path, &to)
+            } else {
+                fs::rename(path, to)
+            }
         }
     };
     result.map_or(FileOutcome::Failed, |()| FileOutcome::Done)
@@ -267,7 +339,11 @@ fn set_time(path: &Path, time: Duration) -> io::Result<()> {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+    if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    }
 }
 
 /// Copies like `cp -rp`.
@@ -277,23 +353,37 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         return File::open(to)?.set_modified(from.metadata()?.modified()?);
     }
     fs::create_dir(to)?;
-    list(from).keys().try_for_each(|name| copy(&from.join(name), &to.join(name)))
+    list(from)
+        .keys()
+        .try_for_each(|name| copy(&from.join(name), &to.join(name)))
 }
 
 fn generated_time(path: &Path) -> Option<Duration> {
-    let modified = path.metadata().ok()?.modified().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok();
+    let modified = path
+        .metadata()
+        .ok()?
+        .modified()
+        .ok()?
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .ok();
     modified.filter(|time| time.as_secs() < MAX_GENERATED_TIME_S)
 }
 
 fn list(dir: &Path) -> Listing {
     let entries = fs::read_dir(dir).unwrap().map(|entry| {
-        let (name, path) =
-            entry.map(|entry| (entry.file_name().into_string().unwrap(), entry.path())).unwrap();
+        let (name, path) = entry
+            .map(|entry| (entry.file_name().into_string().unwrap(), entry.path()))
+            .unwrap();
         let file = path.metadata().ok().filter(|file| file.is_file());
-        (name, file.map(|file| (file.len(), generated_time(&path).map(|time| time.as_secs()))))
+        (
+            name,
+            file.map(|file| (file.len(), generated_time(&path).map(|time| time.as_secs()))),
+        )
     });
     // The agent removes its temporary files in the background.
-    entries.filter(|(name, _)| !name.starts_with(".warren-part-")).collect()
+    entries
+        .filter(|(name, _)| !name.starts_with(".warren-part-"))
+        .collect()
 }
 
 /// Returns every entry below `dir`, with the content and the exact modification time of each file.
@@ -305,7 +395,10 @@ fn read_tree(root: &Path, dir: &str) -> BTreeMap<String, Option<(Content, Option
             tree.extend(read_tree(root, &name));
         }
         let path = root.join(&name);
-        tree.insert(name, file.map(|_| (Content(fs::read(&path).unwrap()), generated_time(&path))));
+        tree.insert(
+            name,
+            file.map(|_| (Content(fs::read(&path).unwrap()), generated_time(&path))),
+        );
     }
     tree
 }

@@ -28,7 +28,9 @@ use crate::resources::http_wire::{
 
 mod generate;
 
-use generate::{HOST_WIDE_HEADERS, PROXY_HEADERS, generate_request, generate_response, with_origin};
+use generate::{
+    HOST_WIDE_HEADERS, PROXY_HEADERS, generate_request, generate_response, with_origin,
+};
 
 /// How a request travels through Warren.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,26 +74,50 @@ fn http_exchanges_match_a_direct_connection() {
     let config = site.path("agent.yaml");
     fs::write(&secret, "hunter2").unwrap();
     let policy = format!("for: '{application}', use: ['header:X-Api-Key'], min_tls: none");
-    fs::write(&config, format!("secrets: {{key: {{source: 'file:{}', {policy}}}}}", secret.display()))
-        .unwrap();
+    fs::write(
+        &config,
+        format!(
+            "secrets: {{key: {{source: 'file:{}', {policy}}}}}",
+            secret.display()
+        ),
+    )
+    .unwrap();
     site.add_agent("agent", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);
     let port = site.create_resource_with("open", application, &["--http", "on"]);
-    site.create_resource_with("keyed", application, &["--http", "header=X-Api-Key,value=secret:key"]);
+    site.create_resource_with(
+        "keyed",
+        application,
+        &["--http", "header=X-Api-Key,value=secret:key"],
+    );
     let (_connect, local_port) = start_connect(&site, "site/keyed");
-    let [mut direct, mut http1, mut credentialed] = [application, port, local_port].map(WireClient::new);
+    let [mut direct, mut http1, mut credentialed] =
+        [application, port, local_port].map(WireClient::new);
     let mut http2 = Http2Client::connect(port);
     let refused_head = WireMessage::request("HEAD", "/").with("X-HTTP-Method", "DELETE");
-    assert_eq!(http2.send(&refused_head).line, "HTTP/2 400", "an error response to HEAD has no body");
+    assert_eq!(
+        http2.send(&refused_head).line,
+        "HTTP/2 400",
+        "an error response to HEAD has no body"
+    );
 
     let mut run = DifferentialRun::new("http", 240);
-    for route in [Route::Http1, Route::Http2, Route::Credentialed].into_iter().cycle() {
+    for route in [Route::Http1, Route::Http2, Route::Credentialed]
+        .into_iter()
+        .cycle()
+    {
         if !run.next_case() {
             break;
         }
         let request = generate_request(&mut run.rng, route == Route::Http2);
-        let response = with_origin(&generate_response(&mut run.rng, request.word(0)), application);
-        let operation = format!("{route:?} {:?} answered with {:?}", request.line, response.line);
+        let response = with_origin(
+            &generate_response(&mut run.rng, request.word(0)),
+            application,
+        );
+        let operation = format!(
+            "{route:?} {:?} answered with {:?}",
+            request.line, response.line
+        );
         script.lock().unwrap().response = response;
         let take_received = || std::mem::take(&mut script.lock().unwrap().received);
         let expected_response = direct.send(&with_origin(&request, application));
@@ -104,17 +130,34 @@ fn http_exchanges_match_a_direct_connection() {
         let mut received = take_received();
         if let Some((id, status)) = expected_refusal(&request) {
             run.excuse(id);
-            run.compare(operation, &(status, 0), &(response.status(), received.len()));
+            run.compare(
+                operation,
+                &(status, 0),
+                &(response.status(), received.len()),
+            );
         } else if let (Some(seen), true) = (received.pop(), received.is_empty()) {
-            let mut requests = MessagePair { run: &mut run, route, direct: expected_request, warren: seen };
+            let mut requests = MessagePair {
+                run: &mut run,
+                route,
+                direct: expected_request,
+                warren: seen,
+            };
             requests.excuse_request_differences();
             requests.compare(&format!("request of {operation}"));
-            let mut responses =
-                MessagePair { run: &mut run, route, direct: expected_response, warren: response };
+            let mut responses = MessagePair {
+                run: &mut run,
+                route,
+                direct: expected_response,
+                warren: response,
+            };
             responses.excuse_response_differences(&request, application);
             responses.compare(&format!("response of {operation}"));
         } else {
-            run.compare(operation, &"delivered once", &&*format!("{} {}", response.line, response.text()));
+            run.compare(
+                operation,
+                &"delivered once",
+                &&*format!("{} {}", response.line, response.text()),
+            );
         }
     }
     run.finish();
@@ -127,7 +170,9 @@ fn expected_refusal(request: &WireMessage) -> Option<(&'static str, u16)> {
     if request.word(0) == "TRACE" {
         return Some(("http-refused-methods", 405));
     }
-    request.header("x-http-method-override").map(|_| ("http-method-override", 400))
+    request
+        .header("x-http-method-override")
+        .map(|_| ("http-method-override", 400))
 }
 
 /// One message as it was received directly and through Warren.
@@ -140,7 +185,11 @@ struct MessagePair<'a> {
 
 impl MessagePair<'_> {
     /// Applies an intended difference to the messages, and counts it if it changed either.
-    fn excuse(&mut self, id: &'static str, change: impl FnOnce(&mut WireMessage, &mut WireMessage)) {
+    fn excuse(
+        &mut self,
+        id: &'static str,
+        change: impl FnOnce(&mut WireMessage, &mut WireMessage),
+    ) {
         let before = [without_body(&self.direct), without_body(&self.warren)];
         change(&mut self.direct, &mut self.warren);
         if before != [without_body(&self.direct), without_body(&self.warren)] {
@@ -150,15 +199,28 @@ impl MessagePair<'_> {
 
     fn excuse_request_differences(&mut self) {
         self.excuse("http-hop-by-hop", |direct, warren| {
-            remove(direct, &["connection", "keep-alive", "x-hop", "te", "transfer-encoding"]);
+            remove(
+                direct,
+                &[
+                    "connection",
+                    "keep-alive",
+                    "x-hop",
+                    "te",
+                    "transfer-encoding",
+                ],
+            );
             remove(warren, &["connection", "te", "transfer-encoding"]);
         });
-        self.excuse("http-proxy-headers", |direct, _| remove(direct, &PROXY_HEADERS));
+        self.excuse("http-proxy-headers", |direct, _| {
+            remove(direct, &PROXY_HEADERS)
+        });
         self.excuse("http-added-headers", |_, warren| {
             remove(warren, &["x-forwarded-for", "warren-caller", "x-api-key"]);
         });
         self.excuse("http-cookie-lines", |direct, _| {
-            let lines: Vec<String> = values(direct, "cookie").map(|line| line.to_string()).collect();
+            let lines: Vec<String> = values(direct, "cookie")
+                .map(|line| line.to_string())
+                .collect();
             if lines.len() > 1 {
                 remove(direct, &["cookie"]);
                 direct.headers.push(("Cookie".to_owned(), lines.join("; ")));
@@ -185,7 +247,9 @@ impl MessagePair<'_> {
                 remove(warren, &["date"]);
             }
         });
-        self.excuse("http-host-wide-headers", |direct, _| remove(direct, &HOST_WIDE_HEADERS));
+        self.excuse("http-host-wide-headers", |direct, _| {
+            remove(direct, &HOST_WIDE_HEADERS)
+        });
         self.excuse("http-interim-responses", |direct, _| direct.interim.clear());
         self.excuse("http-redirects", |direct, _| {
             for url in values(direct, "location") {
@@ -196,15 +260,22 @@ impl MessagePair<'_> {
         });
         self.excuse("http-cookie-attributes", |direct, _| {
             for cookie in values(direct, "set-cookie") {
-                *cookie = cookie.replace("; Domain=erp.corp", "").replace("; Secure", "");
+                *cookie = cookie
+                    .replace("; Domain=erp.corp", "")
+                    .replace("; Secure", "");
             }
         });
         self.excuse("http-cookie-names", |_, warren| {
-            warren
-                .headers
-                .retain(|(_, value)| !(value.starts_with("__warren-") && value.ends_with("; Max-Age=0")));
-            for cookie in values(warren, "set-cookie").filter(|cookie| cookie.contains("; HttpOnly")) {
-                *cookie = cookie.split_once('~').map_or("not renamed", |(_, rest)| rest).to_owned();
+            warren.headers.retain(|(_, value)| {
+                !(value.starts_with("__warren-") && value.ends_with("; Max-Age=0"))
+            });
+            for cookie in
+                values(warren, "set-cookie").filter(|cookie| cookie.contains("; HttpOnly"))
+            {
+                *cookie = cookie
+                    .split_once('~')
+                    .map_or("not renamed", |(_, rest)| rest)
+                    .to_owned();
             }
         });
         if request.header("te").is_none() {
@@ -220,13 +291,24 @@ impl MessagePair<'_> {
         let keeps_case = self.route != Route::Http2;
         // The order matters only among headers with the same name (RFC 9110, section 5.3).
         for message in [&mut self.direct, &mut self.warren] {
-            let headers =
-                message.headers.iter_mut().filter(|(name, _)| !(keeps_case && name.contains("-gEn")));
-            headers.chain(&mut message.trailers).for_each(|(name, _)| name.make_ascii_lowercase());
-            message.headers.sort_by_key(|(name, _)| name.to_ascii_lowercase());
+            let headers = message
+                .headers
+                .iter_mut()
+                .filter(|(name, _)| !(keeps_case && name.contains("-gEn")));
+            headers
+                .chain(&mut message.trailers)
+                .for_each(|(name, _)| name.make_ascii_lowercase());
+            message
+                .headers
+                .sort_by_key(|(name, _)| name.to_ascii_lowercase());
         }
         // Leave only the differences for the report.
-        while let Some(index) = self.direct.headers.iter().zip(&self.warren.headers).position(|(a, b)| a == b)
+        while let Some(index) = self
+            .direct
+            .headers
+            .iter()
+            .zip(&self.warren.headers)
+            .position(|(a, b)| a == b)
         {
             self.direct.headers.remove(index);
             self.warren.headers.remove(index);
@@ -236,11 +318,17 @@ impl MessagePair<'_> {
 }
 
 fn without_body(message: &WireMessage) -> (Fields, Fields, Vec<String>) {
-    (message.headers.clone(), message.trailers.clone(), message.interim.clone())
+    (
+        message.headers.clone(),
+        message.trailers.clone(),
+        message.interim.clone(),
+    )
 }
 
 fn remove(message: &mut WireMessage, names: &[&str]) {
-    message.headers.retain(|(found, _)| !names.iter().any(|name| found.eq_ignore_ascii_case(name)));
+    message
+        .headers
+        .retain(|(found, _)| !names.iter().any(|name| found.eq_ignore_ascii_case(name)));
 }
 
 fn values<'a>(message: &'a mut WireMessage, name: &'a str) -> impl Iterator<Item = &'a mut String> {
@@ -253,32 +341,51 @@ fn values<'a>(message: &'a mut WireMessage, name: &'a str) -> impl Iterator<Item
 
 impl Http2Client {
     fn connect(address: SocketAddr) -> Self {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let sender = runtime.block_on(async {
             let socket = TcpStream::connect(address).await.unwrap();
             socket.set_nodelay(true).unwrap();
-            let (sender, connection) =
-                http2::handshake(TokioExecutor::new(), TokioIo::new(socket)).await.unwrap();
+            let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(socket))
+                .await
+                .unwrap();
             tokio::spawn(connection);
             sender
         });
-        Self { runtime, address, sender }
+        Self {
+            runtime,
+            address,
+            sender,
+        }
     }
 
     /// Like [`WireClient::send`].
     fn send(&mut self, message: &WireMessage) -> WireMessage {
         let data = Bytes::from(message.body.0.clone());
         let body = if message.is_chunked() {
-            let trailers = Some(to_header_map(&message.trailers)).filter(|trailers| !trailers.is_empty());
-            let frames: Vec<_> =
-                [Frame::data(data)].into_iter().chain(trailers.map(Frame::trailers)).collect();
+            let trailers =
+                Some(to_header_map(&message.trailers)).filter(|trailers| !trailers.is_empty());
+            let frames: Vec<_> = [Frame::data(data)]
+                .into_iter()
+                .chain(trailers.map(Frame::trailers))
+                .collect();
             StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>))).boxed()
         } else {
             Full::new(data).boxed()
         };
-        let url = [format!("http://{}", self.address).into_bytes(), to_bytes(message.word(1))].concat();
-        let mut request = Request::builder().method(message.word(0)).uri(url).body(body).unwrap();
+        let url = [
+            format!("http://{}", self.address).into_bytes(),
+            to_bytes(message.word(1)),
+        ]
+        .concat();
+        let mut request = Request::builder()
+            .method(message.word(0))
+            .uri(url)
+            .body(body)
+            .unwrap();
         *request.headers_mut() = to_header_map(&message.headers);
         request.headers_mut().remove("host");
         request.headers_mut().remove("transfer-encoding");
@@ -294,18 +401,26 @@ impl Http2Client {
                 interim: Vec::new(),
             })
         };
-        let result = self.runtime.block_on(async { timeout(Duration::from_secs(15), exchange).await? });
+        let result = self
+            .runtime
+            .block_on(async { timeout(Duration::from_secs(15), exchange).await? });
         result.unwrap_or_else(|error| WireMessage::new(format!("failed: {error:#}")))
     }
 }
 
 fn to_header_map(fields: &[(String, String)]) -> HeaderMap {
     let convert = |(name, value): &(String, String)| {
-        (name.parse::<HeaderName>().unwrap(), HeaderValue::from_bytes(&to_bytes(value)).unwrap())
+        (
+            name.parse::<HeaderName>().unwrap(),
+            HeaderValue::from_bytes(&to_bytes(value)).unwrap(),
+        )
     };
     fields.iter().map(convert).collect()
 }
 
 fn to_fields(headers: &HeaderMap) -> Fields {
-    headers.iter().map(|(name, value)| (name.to_string(), to_text(value.as_bytes()))).collect()
+    headers
+        .iter()
+        .map(|(name, value)| (name.to_string(), to_text(value.as_bytes())))
+        .collect()
 }

@@ -37,7 +37,10 @@ pub struct Host {
 impl Lan {
     #[expect(clippy::new_without_default, reason = "creates network interfaces")]
     pub fn new() -> Self {
-        assert!(IN_TEST_NAMESPACE.get(), "a bridge requires a test namespace");
+        assert!(
+            IN_TEST_NAMESPACE.get(),
+            "a bridge requires a test namespace"
+        );
         let script = format!(
             "ip link add bridge type bridge && ip addr add {BRIDGE_IP}/24 dev bridge && ip link set bridge up"
         );
@@ -55,9 +58,19 @@ impl Lan {
         let namespaces = Namespaces::new(&["--net"], "ip link set lo up");
         let port = format!("port{}", self.hosts);
         let id = namespaces.pid().to_string();
-        run_command("ip", &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &id]);
+        run_command(
+            "ip",
+            &[
+                "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &id,
+            ],
+        );
         run_command("ip", &["link", "set", &port, "master", "bridge", "up"]);
-        let host = Host { namespaces, port, address, delay: None };
+        let host = Host {
+            namespaces,
+            port,
+            address,
+            delay: None,
+        };
         host.run_script(&format!(
             "ip addr add {address}/24 dev eth0 && ip link set eth0 up
              nft 'add table inet faults
@@ -87,7 +100,9 @@ impl Host {
         let [a, b, c, _] = self.address.octets();
         let old = self.address;
         let new = Ipv4Addr::new(a, b, c, last_octet);
-        self.run_script(&format!("ip addr del {old}/24 dev eth0 && ip addr add {new}/24 dev eth0"));
+        self.run_script(&format!(
+            "ip addr del {old}/24 dev eth0 && ip addr add {new}/24 dev eth0"
+        ));
         self.address = new;
     }
 
@@ -110,18 +125,25 @@ impl Host {
 
     /// Drops this percentage of arriving packets at random.
     pub fn set_packet_loss(&self, percent: u8) {
-        self.add_rule(&format!("in iif eth0 numgen random mod 100 < {percent} drop"));
+        self.add_rule(&format!(
+            "in iif eth0 numgen random mod 100 < {percent} drop"
+        ));
     }
 
     /// Drops this percentage of the packets from `other` at random.
     pub fn lose_packets_from(&self, other: &Self, percent: u8) {
-        self.add_rule(&format!("in ip saddr {} numgen random mod 100 < {percent} drop", other.address));
+        self.add_rule(&format!(
+            "in ip saddr {} numgen random mod 100 < {percent} drop",
+            other.address
+        ));
     }
 
     /// Limits the host's link to `megabits` Mbit/s in each direction.
     pub fn limit_bandwidth(&self, megabits: u32) {
         let limit = |device: &str| {
-            format!("tc qdisc replace dev {device} root tbf rate {megabits}mbit burst 1mb latency 50ms")
+            format!(
+                "tc qdisc replace dev {device} root tbf rate {megabits}mbit burst 1mb latency 50ms"
+            )
         };
         self.run_script(&limit("eth0"));
         run_command("sh", &["-c", &limit(&self.port)]);
@@ -141,7 +163,9 @@ impl Host {
         let network = self.namespaces.path("net");
         // A queue without a listener would drop packets.
         self.delay = Some(PacketDelay::start(delay, move || enter_namespace(&network)));
-        self.run_script(&format!("iptables -A INPUT {filter} -j NFQUEUE --queue-num {QUEUE_NUM}"));
+        self.run_script(&format!(
+            "iptables -A INPUT {filter} -j NFQUEUE --queue-num {QUEUE_NUM}"
+        ));
     }
 
     /// Runs `work` on a new thread on this host. Servers that it starts stay there.
@@ -153,7 +177,9 @@ impl Host {
     pub fn refuse_connections_to(&self, address: SocketAddr) {
         let ip = address.ip();
         let port = address.port();
-        self.add_rule(&format!("out ip daddr {ip} tcp dport {port} reject with tcp reset"));
+        self.add_rule(&format!(
+            "out ip daddr {ip} tcp dport {port} reject with tcp reset"
+        ));
     }
 
     /// Removes this host's rules, so that all packets pass again.
@@ -168,7 +194,11 @@ impl Host {
     /// Runs a shell script on this host. Panics if it fails.
     pub fn run_script(&self, script: &str) {
         let prefix = self.namespaces.nsenter_prefix(&[("net", "net")]);
-        let args: Vec<_> = prefix[1..].iter().map(String::as_str).chain(["sh", "-e", "-c", script]).collect();
+        let args: Vec<_> = prefix[1..]
+            .iter()
+            .map(String::as_str)
+            .chain(["sh", "-e", "-c", script])
+            .collect();
         run_command(&prefix[0], &args);
     }
 }

@@ -58,14 +58,27 @@ impl FromStr for LinkProfile {
             _ => return Err(invalid),
         };
         let duration = |millis: f64| Duration::try_from_secs_f64(millis / 1e3).map_err(|_| invalid);
-        Ok(Self { megabits, rtt: duration(rtt)?, loss_percent, queue: duration(queue)? })
+        Ok(Self {
+            megabits,
+            rtt: duration(rtt)?,
+            loss_percent,
+            queue: duration(queue)?,
+        })
     }
 }
 
 impl fmt::Display for LinkProfile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { megabits, rtt, loss_percent, queue } = self;
-        write!(f, "{megabits} Mbit/s, {rtt:.0?} RTT, {loss_percent}% loss, {queue:.0?} queue")
+        let Self {
+            megabits,
+            rtt,
+            loss_percent,
+            queue,
+        } = self;
+        write!(
+            f,
+            "{megabits} Mbit/s, {rtt:.0?} RTT, {loss_percent}% loss, {queue:.0?} queue"
+        )
     }
 }
 
@@ -86,13 +99,19 @@ struct LinkControls {
 impl LinkEmulator {
     /// `devices` must be nonblocking.
     pub(super) fn start(devices: [OwnedFd; 2], profile: LinkProfile) -> Self {
-        let controls =
-            Arc::new(LinkControls { stopped: false.into(), path_mtu: MTU.into(), delivered_bytes: 0.into() });
+        let controls = Arc::new(LinkControls {
+            stopped: false.into(),
+            path_mtu: MTU.into(),
+            delivered_bytes: 0.into(),
+        });
         let worker = thread::spawn({
             let controls = controls.clone();
             move || forward_packets(&devices, profile, &controls)
         });
-        Self { controls, worker: Some(worker) }
+        Self {
+            controls,
+            worker: Some(worker),
+        }
     }
 
     pub(super) fn set_path_mtu(&self, bytes: usize) {
@@ -116,8 +135,8 @@ impl Drop for LinkEmulator {
 fn forward_packets(devices: &[OwnedFd; 2], profile: LinkProfile, controls: &LinkControls) {
     // On a busy machine, a late wakeup would look like jitter on the link.
     let _ = setpriority_process(Some(gettid()), -20);
-    let mut queues =
-        [0, 1].map(|side| PacketQueue::new(profile, RandomState::new().hash_one(side), Instant::now()));
+    let mut queues = [0, 1]
+        .map(|side| PacketQueue::new(profile, RandomState::new().hash_one(side), Instant::now()));
     let mut buffer = [0; MTU];
     while !controls.stopped.load(Relaxed) {
         let now = Instant::now();
@@ -129,15 +148,24 @@ fn forward_packets(devices: &[OwnedFd; 2], profile: LinkProfile, controls: &Link
                 }
             }
             while let Some((_, packet)) = queue.in_flight.pop_front_if(|(due, _)| *due <= now) {
-                controls.delivered_bytes.fetch_add(packet.len() as u64, Relaxed);
+                controls
+                    .delivered_bytes
+                    .fetch_add(packet.len() as u64, Relaxed);
                 // This fails only while the device is down.
                 let _ = write(&devices[1 - side], &packet);
             }
         }
         wait::sleep_until(now + BATCH_INTERVAL);
-        let due = queues.iter().filter_map(|queue| Some(queue.in_flight.front()?.0)).min();
-        let timeout = due.map_or(IDLE_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
-        let mut readable = devices.each_ref().map(|device| PollFd::new(device, PollFlags::IN));
+        let due = queues
+            .iter()
+            .filter_map(|queue| Some(queue.in_flight.front()?.0))
+            .min();
+        let timeout = due.map_or(IDLE_TIMEOUT, |due| {
+            due.saturating_duration_since(Instant::now())
+        });
+        let mut readable = devices
+            .each_ref()
+            .map(|device| PollFd::new(device, PollFlags::IN));
         let _ = poll(&mut readable, Timespec::try_from(timeout).ok().as_ref());
     }
 }
@@ -154,17 +182,28 @@ struct PacketQueue {
 
 impl PacketQueue {
     fn new(profile: LinkProfile, seed: u64, now: Instant) -> Self {
-        Self { profile, rng: SeededRng::new(seed), idle_at: now, in_flight: VecDeque::new() }
+        Self {
+            profile,
+            rng: SeededRng::new(seed),
+            idle_at: now,
+            in_flight: VecDeque::new(),
+        }
     }
 
     fn push(&mut self, packet: &[u8], now: Instant) {
-        let LinkProfile { megabits, rtt, loss_percent, queue } = self.profile;
+        let LinkProfile {
+            megabits,
+            rtt,
+            loss_percent,
+            queue,
+        } = self.profile;
         let start = self.idle_at.max(now);
         if start - now > queue || (self.rng.below(1_000_000) as f64) < loss_percent * 1e4 {
             return;
         }
         self.idle_at = start + Duration::from_secs_f64(packet.len() as f64 * 8e-6 / megabits);
-        self.in_flight.push_back((self.idle_at + rtt / 2, packet.to_vec()));
+        self.in_flight
+            .push_back((self.idle_at + rtt / 2, packet.to_vec()));
     }
 }
 
@@ -181,7 +220,10 @@ mod tests {
 
     #[test]
     fn burst_is_serialized_delayed_and_cut_at_the_queue_limit() {
-        assert_eq!(burst("12/50/0/2.5", 10), [26, 27, 28].map(Duration::from_millis));
+        assert_eq!(
+            burst("12/50/0/2.5", 10),
+            [26, 27, 28].map(Duration::from_millis)
+        );
     }
 
     #[test]

@@ -43,7 +43,10 @@ impl PacketDelay {
             }
         });
         ready_rx.recv().expect("the worker starts");
-        Self { stopped, worker: Some(worker) }
+        Self {
+            stopped,
+            worker: Some(worker),
+        }
     }
 }
 

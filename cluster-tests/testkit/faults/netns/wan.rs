@@ -38,18 +38,28 @@ impl Wan {
     pub const REMOTE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 0, 2));
 
     pub fn new(profile: LinkProfile, bbr: Bbr) -> Self {
-        assert!(IN_TEST_NAMESPACE.get(), "a WAN link requires a test namespace");
+        assert!(
+            IN_TEST_NAMESPACE.get(),
+            "a WAN link requires a test namespace"
+        );
         let remote = Namespaces::new(&["--net"], "ip link set lo up");
         let near = create_device(NEAR_IP, Self::REMOTE_IP, bbr);
         let far = run_in(&remote, || create_device(Self::REMOTE_IP, NEAR_IP, bbr));
         LOCAL_IP.set(NEAR_IP);
-        Self { link: LinkEmulator::start([near, far], profile), remote }
+        Self {
+            link: LinkEmulator::start([near, far], profile),
+            remote,
+        }
     }
 
     /// Returns a launch environment for processes on the remote host.
     pub fn launch_env(&self) -> LaunchEnv {
         let prefix = self.remote.nsenter_prefix(&[("net", "net")]);
-        LaunchEnv { prefix, address: Self::REMOTE_IP, ..LaunchEnv::default() }
+        LaunchEnv {
+            prefix,
+            address: Self::REMOTE_IP,
+            ..LaunchEnv::default()
+        }
     }
 
     /// Runs `work` on a new thread on the remote host. Servers, threads and processes that it starts stay there.
@@ -73,8 +83,12 @@ impl Wan {
 
 /// Creates this namespace's end of the link. It disappears when the descriptor is closed.
 fn create_device(local: IpAddr, peer: IpAddr, bbr: Bbr) -> OwnedFd {
-    let device = Interface::new("wan0").and_then(Tun::new_named).expect("create a TUN device as root");
-    device.set_nonblocking(true).expect("a TUN device can be nonblocking");
+    let device = Interface::new("wan0")
+        .and_then(Tun::new_named)
+        .expect("create a TUN device as root");
+    device
+        .set_nonblocking(true)
+        .expect("a TUN device can be nonblocking");
     let lock = if bbr == Bbr::Available { "" } else { "lock" };
     // The device's own queue is long, so that only the emulator drops packets.
     let script = format!(
@@ -82,5 +96,8 @@ fn create_device(local: IpAddr, peer: IpAddr, bbr: Bbr) -> OwnedFd {
          ip route add {peer}/32 dev wan0 congctl {lock} cubic"
     );
     run_command("sh", &["-c", &script]);
-    device.as_fd().try_clone_to_owned().expect("duplicate a file descriptor")
+    device
+        .as_fd()
+        .try_clone_to_owned()
+        .expect("duplicate a file descriptor")
 }

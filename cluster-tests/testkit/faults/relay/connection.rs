@@ -112,21 +112,23 @@ impl RelayConnection {
 
     /// Closes the connection after exactly `bytes` more bytes in this direction, even within a TLS record.
     pub fn cut_after(&self, direction: Direction, bytes: u64, close_mode: CloseMode) {
-        self.update_faults(direction, |faults| faults.cut_after = Some((bytes, close_mode)));
+        self.update_faults(direction, |faults| {
+            faults.cut_after = Some((bytes, close_mode))
+        });
     }
 
     /// Stops forwarding in these directions. Both sides stay connected.
     pub fn black_hole(&self, directions: &[Direction]) {
-        directions
-            .iter()
-            .for_each(|direction| self.update_faults(*direction, |faults| faults.black_holed = true));
+        directions.iter().for_each(|direction| {
+            self.update_faults(*direction, |faults| faults.black_holed = true)
+        });
     }
 
     /// Resumes forwarding, starting with the bytes that were held back.
     pub fn heal(&self) {
-        Direction::BOTH
-            .iter()
-            .for_each(|direction| self.update_faults(*direction, |faults| faults.black_holed = false));
+        Direction::BOTH.iter().for_each(|direction| {
+            self.update_faults(*direction, |faults| faults.black_holed = false)
+        });
     }
 
     pub(super) fn update_faults(&self, direction: Direction, update: impl FnOnce(&mut LinkFaults)) {
@@ -153,9 +155,16 @@ impl RelayConnection {
         if state.faults.black_holed {
             return None;
         }
-        let allowed = state.faults.cut_after.map_or(u64::MAX, |(remaining, _)| remaining);
+        let allowed = state
+            .faults
+            .cut_after
+            .map_or(u64::MAX, |(remaining, _)| remaining);
         let chunk_len = len.min(usize::try_from(allowed).unwrap_or(usize::MAX));
-        let written = if chunk_len == 0 { Ok(0) } else { write(chunk_len) };
+        let written = if chunk_len == 0 {
+            Ok(0)
+        } else {
+            write(chunk_len)
+        };
         let count = written.as_ref().map_or(0, |count| *count as u64);
         state.bytes += count;
         if let Some((remaining, close_mode)) = &mut state.faults.cut_after {

@@ -31,7 +31,12 @@ struct CutterInner {
 }
 
 impl Cutter {
-    pub(super) fn start(relay: Arc<RelayInner>, interval: Duration, scope: CutScope, seed: u64) -> Self {
+    pub(super) fn start(
+        relay: Arc<RelayInner>,
+        interval: Duration,
+        scope: CutScope,
+        seed: u64,
+    ) -> Self {
         let inner = Arc::new(CutterInner::default());
         let counts = inner.clone();
         let worker = thread::spawn(move || {
@@ -45,18 +50,28 @@ impl Cutter {
                 }
                 for victim in &victims {
                     let direction = Direction::BOTH[random.below(2) as usize];
-                    victim.cut_after(direction, 1 + random.below(MAX_CUT_OFFSET), CloseMode::Reset);
+                    victim.cut_after(
+                        direction,
+                        1 + random.below(MAX_CUT_OFFSET),
+                        CloseMode::Reset,
+                    );
                 }
                 due += interval;
                 wait::sleep_until(due);
                 counts.cuts.fetch_add(victims.len(), SeqCst);
-                counts
-                    .mid_transfer_cuts
-                    .fetch_add(victims.iter().filter(|victim| !victim.is_open()).count(), SeqCst);
-                victims.iter().for_each(|victim| victim.cut(CloseMode::Reset));
+                counts.mid_transfer_cuts.fetch_add(
+                    victims.iter().filter(|victim| !victim.is_open()).count(),
+                    SeqCst,
+                );
+                victims
+                    .iter()
+                    .for_each(|victim| victim.cut(CloseMode::Reset));
             }
         });
-        Self { inner, worker: Some(worker) }
+        Self {
+            inner,
+            worker: Some(worker),
+        }
     }
 
     /// Connections cut so far.
@@ -90,5 +105,9 @@ impl Drop for Cutter {
 }
 
 fn open_connections(relay: &RelayInner) -> Vec<RelayConnection> {
-    lock(&relay.connections).iter().filter(|connection| connection.is_open()).cloned().collect()
+    lock(&relay.connections)
+        .iter()
+        .filter(|connection| connection.is_open())
+        .cloned()
+        .collect()
 }

@@ -66,7 +66,9 @@ fn copy_with_faults(
             continue;
         }
         if delayed.front().is_some_and(|(due, _)| *due <= now) {
-            let (_, bytes) = delayed.pop_front().unwrap_or_else(|| unreachable!("the queue is not empty"));
+            let (_, bytes) = delayed
+                .pop_front()
+                .unwrap_or_else(|| unreachable!("the queue is not empty"));
             delayed_bytes -= bytes.len();
             forward_all(&bytes, to, connection, direction)?;
             continue;
@@ -74,7 +76,9 @@ fn copy_with_faults(
         if at_eof && delayed.is_empty() {
             return to.shutdown(Shutdown::Write);
         }
-        let next = delayed.front().map_or(now + TICK, |(due, _)| (now + TICK).min(*due));
+        let next = delayed
+            .front()
+            .map_or(now + TICK, |(due, _)| (now + TICK).min(*due));
         if at_eof || delayed_bytes >= MAX_DELAYED_BYTES {
             wait::sleep_until(next);
             continue;
@@ -108,8 +112,13 @@ fn forward_all(
 ) -> io::Result<()> {
     while !bytes.is_empty() && connection.close_mode().is_none() {
         // Never block while holding the lock, so that other threads can change the faults.
-        let write =
-            |allowed| Ok(net::send(to, &bytes[..allowed], SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?);
+        let write = |allowed| {
+            Ok(net::send(
+                to,
+                &bytes[..allowed],
+                SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+            )?)
+        };
         match connection.forward(direction, bytes.len(), write) {
             Some(Ok(count)) => bytes = &bytes[count..],
             Some(Err(error)) if is_retryable(&error) => wait_writable(to)?,
@@ -145,5 +154,8 @@ fn close_gracefully(mut from: &TcpStream, to: &TcpStream) {
 }
 
 fn is_retryable(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+    matches!(
+        error.kind(),
+        ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
+    )
 }

@@ -12,7 +12,10 @@ impl<'a> TdsReader<'a> {
 
     /// Reads a little-endian integer of up to 8 bytes.
     pub(super) fn read_uint(&mut self, length: usize) -> usize {
-        self.take(length).iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
+        self.take(length)
+            .iter()
+            .rev()
+            .fold(0, |number, byte| number << 8 | usize::from(*byte))
     }
 
     pub(super) fn read_utf16(&mut self, chars: usize) -> String {
@@ -21,7 +24,10 @@ impl<'a> TdsReader<'a> {
 }
 
 pub(super) fn decode_utf16(bytes: &[u8]) -> String {
-    let units: Vec<_> = bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]])).collect();
+    let units: Vec<_> = bytes
+        .chunks_exact(2)
+        .map(|pair| u16::from_le_bytes([pair[0], pair[1]]))
+        .collect();
     String::from_utf16_lossy(&units)
 }
 
@@ -49,15 +55,34 @@ pub(super) fn encode_token(kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// Encodes an ENVCHANGE token, which reports a changed session setting such as the database.
 pub(super) fn env_change_token(change_type: u8, new: &str, old: &str) -> Vec<u8> {
-    encode_token(0xe3, &[vec![change_type], b_varchar(new), b_varchar(old)].concat())
+    encode_token(
+        0xe3,
+        &[vec![change_type], b_varchar(new), b_varchar(old)].concat(),
+    )
 }
 
 pub(super) fn error_token(number: u32, class: u8, message: &str) -> Vec<u8> {
     let numbers = [&number.to_le_bytes()[..], &[1, class]].concat();
-    encode_token(0xaa, &[numbers, us_varchar(message), b_varchar("test"), b_varchar(""), vec![0; 4]].concat())
+    encode_token(
+        0xaa,
+        &[
+            numbers,
+            us_varchar(message),
+            b_varchar("test"),
+            b_varchar(""),
+            vec![0; 4],
+        ]
+        .concat(),
+    )
 }
 
 /// Encodes a DONE (0xfd), DONEPROC (0xfe) or DONEINPROC (0xff) token.
 pub(super) fn done_token(kind: u8, status: u16, rows: u64) -> Vec<u8> {
-    [&[kind][..], &status.to_le_bytes(), &[0xc1, 0], &rows.to_le_bytes()].concat()
+    [
+        &[kind][..],
+        &status.to_le_bytes(),
+        &[0xc1, 0],
+        &rows.to_le_bytes(),
+    ]
+    .concat()
 }

@@ -22,12 +22,20 @@ pub(super) struct PacketStream {
 
 impl PacketStream {
     pub(super) fn new(socket: TcpStream) -> Self {
-        Self { socket, tls: None, max_packet_len: 4_096 }
+        Self {
+            socket,
+            tls: None,
+            max_packet_len: 4_096,
+        }
     }
 
     /// Performs the TLS handshake, either inside PRELOGIN packets (TDS 7) or directly on the socket (TDS
     /// 8.0).
-    pub(super) fn accept_tls(&mut self, tls: Arc<ServerConfig>, in_packets: bool) -> io::Result<()> {
+    pub(super) fn accept_tls(
+        &mut self,
+        tls: Arc<ServerConfig>,
+        in_packets: bool,
+    ) -> io::Result<()> {
         let mut tls = ServerConnection::new(tls).map_err(io::Error::other)?;
         while tls.is_handshaking() {
             let incoming = if in_packets {
@@ -83,7 +91,9 @@ impl PacketStream {
         }
         loop {
             let record = self.read_record()?;
-            let Some(tls) = &mut self.tls else { return protocol_error("no TLS") };
+            let Some(tls) = &mut self.tls else {
+                return protocol_error("no TLS");
+            };
             let mut rest = &*record;
             let mut count = 0;
             let mut has_ended = false;
@@ -98,11 +108,20 @@ impl PacketStream {
             if has_ended {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            match packet.get(2..4).map(|length| usize::from(u16::from_be_bytes([length[0], length[1]]))) {
+            match packet
+                .get(2..4)
+                .map(|length| usize::from(u16::from_be_bytes([length[0], length[1]])))
+            {
                 // A record without application data, such as a session ticket.
                 None if packet.is_empty() => {}
-                Some(length) if length == packet.len() && length <= self.max_packet_len => return Ok(packet),
-                _ => return protocol_error(format!("a TLS record of {count} bytes that is not one packet")),
+                Some(length) if length == packet.len() && length <= self.max_packet_len => {
+                    return Ok(packet);
+                }
+                _ => {
+                    return protocol_error(format!(
+                        "a TLS record of {count} bytes that is not one packet"
+                    ));
+                }
             }
         }
     }
@@ -125,8 +144,14 @@ impl PacketStream {
         let mut number = 0_u8;
         while let Some(chunk) = chunks.next() {
             number = number.wrapping_add(1);
-            let last = if chunks.peek().is_none() { STATUS_EOM } else { 0 };
-            let length = u16::try_from(chunk.len() + 8).unwrap_or(u16::MAX).to_be_bytes();
+            let last = if chunks.peek().is_none() {
+                STATUS_EOM
+            } else {
+                0
+            };
+            let length = u16::try_from(chunk.len() + 8)
+                .unwrap_or(u16::MAX)
+                .to_be_bytes();
             let packet = [&[kind, last][..], &length, &[0, 51, number, 0], chunk].concat();
             match &mut self.tls {
                 Some(tls) => {

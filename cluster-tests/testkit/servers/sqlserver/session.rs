@@ -4,7 +4,9 @@ use std::{collections::HashMap, io, net::TcpStream, sync::atomic::Ordering::Rela
 
 use super::{
     ServerInner, SqlLogin,
-    codec::{TdsReader, b_varchar, done_token, encode_token, env_change_token, error_token, us_varchar},
+    codec::{
+        TdsReader, b_varchar, done_token, encode_token, env_change_token, error_token, us_varchar,
+    },
     lock,
     packet::PacketStream,
     protocol_error,
@@ -44,19 +46,39 @@ pub(super) fn serve(server: &ServerInner, socket: TcpStream) -> io::Result<()> {
     if kind != 0x10 {
         return protocol_error(format!("message {kind} in place of a login"));
     }
-    let Some(user) = handle_login(server, &mut stream, &login)? else { return Ok(()) };
+    let Some(user) = handle_login(server, &mut stream, &login)? else {
+        return Ok(());
+    };
     serve_requests(&mut stream, &user)
 }
 
 fn prelogin_option(prelogin: &[u8], wanted: u8) -> Option<u8> {
-    let found = prelogin.chunks_exact(5).take_while(|option| option[0] != 255);
+    let found = prelogin
+        .chunks_exact(5)
+        .take_while(|option| option[0] != 255);
     let found = found.into_iter().find(|option| option[0] == wanted)?;
-    prelogin.get(usize::from(u16::from_be_bytes([found[1], found[2]]))).copied()
+    prelogin
+        .get(usize::from(u16::from_be_bytes([found[1], found[2]])))
+        .copied()
 }
 
 fn prelogin_response(encryption: u8) -> Vec<u8> {
-    let option_table = [[0, 0, 21, 0, 6], [1, 0, 27, 0, 1], [2, 0, 28, 0, 1], [4, 0, 29, 0, 1]].concat();
-    [&option_table[..], &[255], &[16, 0, 0x03, 0xe8, 0, 0], &[encryption], &[0], &[0]].concat()
+    let option_table = [
+        [0, 0, 21, 0, 6],
+        [1, 0, 27, 0, 1],
+        [2, 0, 28, 0, 1],
+        [4, 0, 29, 0, 1],
+    ]
+    .concat();
+    [
+        &option_table[..],
+        &[255],
+        &[16, 0, 0x03, 0xe8, 0, 0],
+        &[encryption],
+        &[0],
+        &[0],
+    ]
+    .concat()
 }
 
 /// Handles a LOGIN7 message. Returns `None` if the client was rejected or redirected.
@@ -75,27 +97,53 @@ fn handle_login(
     if TdsReader(login).read_uint(4) != login.len() {
         return protocol_error("a login with a wrong length");
     }
-    let password: Vec<u8> = field(44).iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
-    let database = Some(text_at(68)).filter(|name| !name.is_empty()).unwrap_or("master".to_owned());
-    let mut attempt =
-        SqlLogin { user: text_at(40), database, program: text_at(48), server: text_at(52), accepted: false };
-    let credentials_match =
-        attempt.user == server.user && super::codec::decode_utf16(&password) == *lock(&server.password);
+    let password: Vec<u8> = field(44)
+        .iter()
+        .map(|byte| (byte ^ 0xa5).rotate_left(4))
+        .collect();
+    let database = Some(text_at(68))
+        .filter(|name| !name.is_empty())
+        .unwrap_or("master".to_owned());
+    let mut attempt = SqlLogin {
+        user: text_at(40),
+        database,
+        program: text_at(48),
+        server: text_at(52),
+        accepted: false,
+    };
+    let credentials_match = attempt.user == server.user
+        && super::codec::decode_utf16(&password) == *lock(&server.password);
     let failed = format!("Login failed for user '{}'.", attempt.user);
     let rejection = if !credentials_match {
         Some(error_token(18_456, 14, &failed))
     } else if server.is_locked.load(Relaxed) {
-        Some(error_token(18_486, 14, &format!("{failed} Reason: the account is locked out.")))
+        Some(error_token(
+            18_486,
+            14,
+            &format!("{failed} Reason: the account is locked out."),
+        ))
     } else if !["shop", "master"].contains(&&*attempt.database) {
-        let missing = format!("Cannot open database \"{}\" requested by the login.", attempt.database);
-        Some([error_token(4_060, 11, &missing), error_token(18_456, 14, &failed)].concat())
+        let missing = format!(
+            "Cannot open database \"{}\" requested by the login.",
+            attempt.database
+        );
+        Some(
+            [
+                error_token(4_060, 11, &missing),
+                error_token(18_456, 14, &failed),
+            ]
+            .concat(),
+        )
     } else {
         None
     };
     attempt.accepted = rejection.is_none();
     lock(&server.logins).push(attempt.clone());
     if let Some(rejection) = rejection {
-        stream.write_message(TABULAR_RESULT, &[rejection, done_token(0xfd, DONE_ERROR, 0)].concat())?;
+        stream.write_message(
+            TABULAR_RESULT,
+            &[rejection, done_token(0xfd, DONE_ERROR, 0)].concat(),
+        )?;
         return Ok(None);
     }
     let size = TdsReader(&login[8..]).read_uint(4).clamp(512, 16_383);
@@ -106,14 +154,25 @@ fn handle_login(
         // The collation: five bytes and no text.
         encode_token(0xe3, &[7, 5, 9, 4, 0xd0, 0, 0x34, 0]),
         env_change_token(2, "us_english", ""),
-        encode_token(0xad, &[vec![1], version, name, vec![16, 0, 0x03, 0xe8]].concat()),
+        encode_token(
+            0xad,
+            &[vec![1], version, name, vec![16, 0, 0x03, 0xe8]].concat(),
+        ),
         env_change_token(4, &size.to_string(), "4096"),
     ]
     .concat();
     if let Some(other) = server.options.redirect_to {
-        let value = [&[0][..], &other.port().to_le_bytes(), &us_varchar(&other.ip().to_string())].concat();
+        let value = [
+            &[0][..],
+            &other.port().to_le_bytes(),
+            &us_varchar(&other.ip().to_string()),
+        ]
+        .concat();
         let length = u16::try_from(value.len()).unwrap_or(u16::MAX).to_le_bytes();
-        response.extend(encode_token(0xe3, &[&[20][..], &length, &value, &[0, 0]].concat()));
+        response.extend(encode_token(
+            0xe3,
+            &[&[20][..], &length, &value, &[0, 0]].concat(),
+        ));
     }
     response.extend(done_token(0xfd, 0, 0));
     stream.write_message(TABULAR_RESULT, &response)?;

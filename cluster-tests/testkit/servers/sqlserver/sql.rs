@@ -27,7 +27,11 @@ enum SqlValue {
 
 impl<'a> Statement<'a> {
     pub(super) fn new(sql: &str, login: &'a SqlLogin) -> Self {
-        Self { sql: sql.to_owned(), login, parameters: Vec::new() }
+        Self {
+            sql: sql.to_owned(),
+            login,
+            parameters: Vec::new(),
+        }
     }
 
     /// Returns the encoded result of the last `SELECT`, or an error token. Returns `None` if the statement
@@ -40,14 +44,27 @@ impl<'a> Statement<'a> {
         if lower.contains("raiserror") {
             return Some(Err(error_token(50_000, 16, "as you wish")));
         }
-        let Some(at) = lower.rfind("select ") else { return Some(Ok(Vec::new())) };
-        let mut list = self.sql[at + 7..].split([';', '\n']).next().unwrap_or_default().trim();
+        let Some(at) = lower.rfind("select ") else {
+            return Some(Ok(Vec::new()));
+        };
+        let mut list = self.sql[at + 7..]
+            .split([';', '\n'])
+            .next()
+            .unwrap_or_default()
+            .trim();
         let mut count = 1;
         if let Some(rest) = lower[at + 7..].strip_prefix("top ") {
-            count = rest.split(' ').next().and_then(|count| count.parse().ok()).unwrap_or(1);
+            count = rest
+                .split(' ')
+                .next()
+                .and_then(|count| count.parse().ok())
+                .unwrap_or(1);
             list = list[4..].split_once(' ').map_or("", |(_, list)| list);
         }
-        let columns: Vec<_> = list.split(',').map(|column| self.evaluate_column(column.trim())).collect();
+        let columns: Vec<_> = list
+            .split(',')
+            .map(|column| self.evaluate_column(column.trim()))
+            .collect();
         Some(Ok(encode_result_set(&columns, count)))
     }
 
@@ -57,15 +74,24 @@ impl<'a> Statement<'a> {
         let expression = expression.trim();
         let value = match expression {
             "db_name()" => SqlValue::Text(self.login.database.clone()),
-            "suser_sname()" | "system_user" | "user_name()" => SqlValue::Text(self.login.user.clone()),
+            "suser_sname()" | "system_user" | "user_name()" => {
+                SqlValue::Text(self.login.user.clone())
+            }
             "program_name()" | "app_name()" => SqlValue::Text(self.login.program.clone()),
             "@@version" => SqlValue::Text(VERSION.to_owned()),
             "@@spid" => SqlValue::Number(51),
             expression if expression.starts_with("space(") => {
-                let count = expression[6..].trim_end_matches(')').parse().unwrap_or_default();
+                let count = expression[6..]
+                    .trim_end_matches(')')
+                    .parse()
+                    .unwrap_or_default();
                 SqlValue::Text(" ".repeat(count))
             }
-            expression => match self.parameters.iter().find(|(name, _)| name.to_lowercase() == expression) {
+            expression => match self
+                .parameters
+                .iter()
+                .find(|(name, _)| name.to_lowercase() == expression)
+            {
                 Some((_, value)) => value.clone(),
                 None => match expression.parse() {
                     Ok(number) => SqlValue::Number(number),
@@ -106,9 +132,15 @@ fn encode_result_set(columns: &[(String, SqlValue)], count: usize) -> Vec<u8> {
 
 /// Splits off the trailing row count. Returns the result set, the DONE status and the count.
 fn split_row_count(mut table: Vec<u8>) -> (Vec<u8>, u16, u64) {
-    let Some(at) = table.len().checked_sub(8) else { return (table, 0, 0) };
+    let Some(at) = table.len().checked_sub(8) else {
+        return (table, 0, 0);
+    };
     let count = table.split_off(at);
-    (table, DONE_COUNT, u64::try_from(TdsReader(&count).read_uint(8)).unwrap_or_default())
+    (
+        table,
+        DONE_COUNT,
+        u64::try_from(TdsReader(&count).read_uint(8)).unwrap_or_default(),
+    )
 }
 
 pub(super) fn execute_batch(statement: &Statement<'_>) -> Option<Vec<u8>> {
@@ -141,7 +173,9 @@ pub(super) fn execute_rpc(
     reader.take(2);
     let mut arguments = Vec::new();
     while !reader.0.is_empty() {
-        let Some(parameter) = read_parameter(&mut reader) else { break };
+        let Some(parameter) = read_parameter(&mut reader) else {
+            break;
+        };
         arguments.push(parameter);
     }
     let text_argument = |number: usize| match arguments.get(number) {
@@ -156,7 +190,11 @@ pub(super) fn execute_rpc(
         11 | 13 => {
             let statement = (text_argument(2), text_argument(1));
             prepared.insert(handle, statement.clone());
-            if procedure == 13 { (statement, 3, true) } else { (Default::default(), arguments.len(), true) }
+            if procedure == 13 {
+                (statement, 3, true)
+            } else {
+                (Default::default(), arguments.len(), true)
+            }
         }
         12 => {
             let handle = match arguments.first() {
@@ -170,7 +208,13 @@ pub(super) fn execute_rpc(
     let names = names.split([',', ' ']).filter(|word| word.starts_with('@'));
     let values = arguments.into_iter().skip(used).map(|(_, value)| value);
     let parameters = names.map(str::to_owned).zip(values).collect();
-    let mut response = match (Statement { sql, login, parameters }).execute()? {
+    let mut response = match (Statement {
+        sql,
+        login,
+        parameters,
+    })
+    .execute()?
+    {
         Ok(table) => {
             let (rows, status, count) = split_row_count(table);
             [rows, done_token(0xff, status | DONE_MORE, count)].concat()
@@ -217,7 +261,11 @@ fn read_parameter(reader: &mut TdsReader<'_>) -> Option<(String, SqlValue)> {
                 SqlValue::Text(super::codec::decode_utf16(&text))
             } else {
                 let length = reader.read_uint(2);
-                SqlValue::Text(if length == 0xffff { String::new() } else { reader.read_utf16(length / 2) })
+                SqlValue::Text(if length == 0xffff {
+                    String::new()
+                } else {
+                    reader.read_utf16(length / 2)
+                })
             }
         }
         0xa7 => {

@@ -42,7 +42,9 @@ pub(super) fn describe(dir: &Dir, path: &Path) -> io::Result<String> {
 
 /// Returns the mount point in `/etc/fstab` that `dir` is beneath, if that mount is missing.
 pub(super) fn find_missing_mount(dir: &Dir) -> io::Result<Option<PathBuf>> {
-    let Some(placement) = find_placement(dir)? else { return Ok(None) };
+    let Some(placement) = find_placement(dir)? else {
+        return Ok(None);
+    };
     // A container has no such file, and a sandbox may hide it.
     let fstab = fs::read("/etc/fstab").unwrap_or_default();
     Ok(placement.missing_mount(&String::from_utf8_lossy(&fstab)))
@@ -52,12 +54,18 @@ pub(super) fn find_missing_mount(dir: &Dir) -> io::Result<Option<PathBuf>> {
 #[cfg(target_os = "linux")]
 fn find_placement(dir: &Dir) -> io::Result<Option<Placement>> {
     let fd = std::os::fd::AsRawFd::as_raw_fd(dir);
-    let info =
-        super::ignore_not_found(fs::read_to_string(format!("/proc/self/fdinfo/{fd}")))?.unwrap_or_default();
-    let Some(mount_id) = info.lines().find_map(|line| line.strip_prefix("mnt_id:")) else { return Ok(None) };
+    let info = super::ignore_not_found(fs::read_to_string(format!("/proc/self/fdinfo/{fd}")))?
+        .unwrap_or_default();
+    let Some(mount_id) = info.lines().find_map(|line| line.strip_prefix("mnt_id:")) else {
+        return Ok(None);
+    };
     let path = fs::read_link(format!("/proc/self/fd/{fd}"))?;
     let table = fs::read("/proc/self/mountinfo")?;
-    Ok(Placement::new(path, mount_id.trim(), &String::from_utf8_lossy(&table)))
+    Ok(Placement::new(
+        path,
+        mount_id.trim(),
+        &String::from_utf8_lossy(&table),
+    ))
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -74,26 +82,42 @@ impl Placement {
     }
 
     fn location(&self) -> String {
-        format!("{} {}", self.mount.origin, self.mount.inner_path(&self.path).display())
+        format!(
+            "{} {}",
+            self.mount.origin,
+            self.mount.inner_path(&self.path).display()
+        )
     }
 
     fn missing_mount(&self, fstab: &str) -> Option<PathBuf> {
-        let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
-        let mut mount_points = entries.filter_map(|line| line.split_whitespace().nth(1)).map(unescape);
+        let entries = fstab
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        let mut mount_points = entries
+            .filter_map(|line| line.split_whitespace().nth(1))
+            .map(unescape);
         mount_points.find(|mount_point| self.is_beneath(mount_point))
     }
 
     /// Returns whether the directory is one that a mount at `mount_point` would hide. An entry in the mount table
     /// does not prove the opposite, because systemd's `ReadWritePaths` binds a directory onto itself.
     fn is_beneath(&self, mount_point: &Path) -> bool {
-        let Some(parent) = mount_point.parent().filter(|_| self.path.starts_with(mount_point)) else {
+        let Some(parent) = mount_point
+            .parent()
+            .filter(|_| self.path.starts_with(mount_point))
+        else {
             return false;
         };
-        let above = self.table.iter().filter(|mount| parent.starts_with(&mount.mount_point));
-        above.max_by_key(|mount| mount.mount_point.as_os_str().len()).is_some_and(|outer| {
-            outer.device == self.mount.device
-                && outer.inner_path(&self.path) == self.mount.inner_path(&self.path)
-        })
+        let above = self
+            .table
+            .iter()
+            .filter(|mount| parent.starts_with(&mount.mount_point));
+        above
+            .max_by_key(|mount| mount.mount_point.as_os_str().len())
+            .is_some_and(|outer| {
+                outer.device == self.mount.device
+                    && outer.inner_path(&self.path) == self.mount.inner_path(&self.path)
+            })
     }
 }
 
@@ -102,16 +126,26 @@ impl Mount {
         let (mount, file_system) = line.split_once(" - ")?;
         let mount: Vec<&str> = mount.split(' ').collect();
         let file_system: Vec<&str> = file_system.split(' ').collect();
-        let [id, _parent, device, root, mount_point, ..] = mount[..] else { return None };
-        let [kind, source, ..] = file_system[..] else { return None };
+        let [id, _parent, device, root, mount_point, ..] = mount[..] else {
+            return None;
+        };
+        let [kind, source, ..] = file_system[..] else {
+            return None;
+        };
         // The name of a local device can change with every boot.
-        let is_remote = source.starts_with("//") || source.contains(':') && !source.starts_with("/dev/");
+        let is_remote =
+            source.starts_with("//") || source.contains(':') && !source.starts_with("/dev/");
         Some(Self {
             id: id.to_owned(),
             device: device.to_owned(),
             root: unescape(root),
             mount_point: unescape(mount_point),
-            origin: if is_remote { source.trim_end_matches('/') } else { kind }.to_owned(),
+            origin: if is_remote {
+                source.trim_end_matches('/')
+            } else {
+                kind
+            }
+            .to_owned(),
         })
     }
 
@@ -124,7 +158,12 @@ impl Mount {
 
 /// Decodes the octal escapes of fstab(5), which the mount table also uses.
 fn unescape(field: &str) -> PathBuf {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into()
+    field
+        .replace("\\040", " ")
+        .replace("\\011", "\t")
+        .replace("\\012", "\n")
+        .replace("\\134", "\\")
+        .into()
 }
 
 #[cfg(test)]
@@ -145,30 +184,63 @@ mod tests {
 
     #[test]
     fn location_depends_on_the_storage_and_not_on_how_it_is_mounted() {
-        let share = placed("/mnt/a b/in", r"2 1 0:50 / /mnt/a\040b ro - nfs4 nas:/export ro").location();
+        let share = placed(
+            "/mnt/a b/in",
+            r"2 1 0:50 / /mnt/a\040b ro - nfs4 nas:/export ro",
+        )
+        .location();
         let in_container = placed("/data", "2 1 0:77 /in /data rw - nfs nas:/export/ rw");
         assert_eq!(share, in_container.location());
-        assert_ne!(share, placed("/data", "2 1 0:77 /in /data rw - nfs nas:/other rw").location());
+        assert_ne!(
+            share,
+            placed("/data", "2 1 0:77 /in /data rw - nfs nas:/other rw").location()
+        );
         assert_ne!(share, on_root_disk("/mnt/a b/in").location());
 
         let disk = placed("/mnt/d", "2 1 8:17 / /mnt/d rw - ext4 /dev/sdb1 rw").location();
-        assert_eq!(disk, placed("/mnt/d", "2 1 8:33 / /mnt/d rw - ext4 /dev/sdc1 rw").location());
+        assert_eq!(
+            disk,
+            placed("/mnt/d", "2 1 8:33 / /mnt/d rw - ext4 /dev/sdc1 rw").location()
+        );
         assert_ne!(disk, on_root_disk("/mnt/d").location());
     }
 
     #[test]
     fn mount_in_fstab_is_missing_if_the_directory_is_beneath_it() {
-        let fstab = "/dev/sda1 / ext4\n# old:/ /srv nfs\nnone swap swap\nnas:/export /mnt/share nfs nofail";
+        let fstab =
+            "/dev/sda1 / ext4\n# old:/ /srv nfs\nnone swap swap\nnas:/export /mnt/share nfs nofail";
         for (placement, is_missing) in [
             (on_root_disk("/mnt/share"), true),
             (on_root_disk("/mnt/share/in"), true),
-            (placed("/mnt/share", "2 1 8:1 /mnt/share /mnt/share rw - ext4 /dev/sda1 rw"), true),
-            (placed("/mnt/share/in", "2 1 0:50 / /mnt/share rw - nfs4 nas:/export rw"), false),
-            (placed("/mnt/share", "2 1 8:1 /srv/share /mnt/share rw - ext4 /dev/sda1 rw"), false),
+            (
+                placed(
+                    "/mnt/share",
+                    "2 1 8:1 /mnt/share /mnt/share rw - ext4 /dev/sda1 rw",
+                ),
+                true,
+            ),
+            (
+                placed(
+                    "/mnt/share/in",
+                    "2 1 0:50 / /mnt/share rw - nfs4 nas:/export rw",
+                ),
+                false,
+            ),
+            (
+                placed(
+                    "/mnt/share",
+                    "2 1 8:1 /srv/share /mnt/share rw - ext4 /dev/sda1 rw",
+                ),
+                false,
+            ),
             (on_root_disk("/mnt/share-2"), false),
             (on_root_disk("/srv"), false),
         ] {
-            assert_eq!(placement.missing_mount(fstab).is_some(), is_missing, "{placement:?}");
+            assert_eq!(
+                placement.missing_mount(fstab).is_some(),
+                is_missing,
+                "{placement:?}"
+            );
         }
     }
 }

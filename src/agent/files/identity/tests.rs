@@ -27,11 +27,21 @@ impl Host {
         fs::create_dir(root.path().join("beneath")).unwrap();
         fs::write(root.path().join("share/invoice"), "1").unwrap();
         let config = folder_config(&root.path().join("mount"), writable);
-        let host = Self { root, name: "drop".parse().unwrap(), config };
+        let host = Self {
+            root,
+            name: "drop".parse().unwrap(),
+            config,
+        };
         host.mount("share");
         let registry = FolderRegistry::new(host.root.path());
-        let record = registry.identify(&host.name, &host.config, writable, LIMIT).await.unwrap();
-        registry.store_record(&host.name, &host.config, record, LIMIT).await.unwrap();
+        let record = registry
+            .identify(&host.name, &host.config, writable, LIMIT)
+            .await
+            .unwrap();
+        registry
+            .store_record(&host.name, &host.config, record, LIMIT)
+            .await
+            .unwrap();
         host
     }
 
@@ -47,7 +57,10 @@ impl Host {
     /// Opens the folder as a newly started agent does.
     async fn open(&self) -> Result<Option<FolderIdentity>, OpenFolderError> {
         let registry = FolderRegistry::new(self.root.path());
-        Ok(registry.open(&self.name, &self.config, LIMIT).await?.identity)
+        Ok(registry
+            .open(&self.name, &self.config, LIMIT)
+            .await?
+            .identity)
     }
 }
 
@@ -86,7 +99,10 @@ async fn new_directory_at_the_same_location_needs_the_marker() {
     let old = host.root.path().join("old");
     fs::rename(host.root.path().join("share"), &old).unwrap();
     fs::create_dir(host.root.path().join("share")).unwrap();
-    assert!(matches!(host.open().await, Err(OpenFolderError::Replaced { .. })));
+    assert!(matches!(
+        host.open().await,
+        Err(OpenFolderError::Replaced { .. })
+    ));
     fs::copy(old.join(MARKER_FILE), host.marker()).unwrap();
     assert!(host.open().await.unwrap().is_some());
 }
@@ -95,9 +111,15 @@ async fn new_directory_at_the_same_location_needs_the_marker() {
 async fn marker_that_the_site_adds_becomes_the_identity() {
     let host = Host::new(false).await;
     fs::write(host.marker(), "invoices\r\n").unwrap();
-    assert_eq!(host.open().await.unwrap(), Some(marker_identity("invoices")));
+    assert_eq!(
+        host.open().await.unwrap(),
+        Some(marker_identity("invoices"))
+    );
     fs::write(host.marker(), "orders").unwrap();
-    assert!(matches!(host.open().await, Err(OpenFolderError::Replaced { .. })));
+    assert!(matches!(
+        host.open().await,
+        Err(OpenFolderError::Replaced { .. })
+    ));
 }
 
 #[tokio::test]
@@ -112,13 +134,24 @@ async fn callers_cannot_see_change_or_remove_the_marker() {
     let host = Host::new(true).await;
     let marker = fs::read(host.marker()).unwrap();
     // A listing removes temporary files of this age.
-    let long_ago =
-        fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH).set_modified(std::time::UNIX_EPOCH);
-    fs::File::open(host.marker()).unwrap().set_times(long_ago).unwrap();
+    let long_ago = fs::FileTimes::new()
+        .set_accessed(std::time::UNIX_EPOCH)
+        .set_modified(std::time::UNIX_EPOCH);
+    fs::File::open(host.marker())
+        .unwrap()
+        .set_times(long_ago)
+        .unwrap();
     let bucket = format!("{PATH_PREFIX}/drop");
-    for (method, path) in [("PROPFIND", "/"), ("GET", "/"), ("GET", &format!("{bucket}?list-type=2"))] {
+    for (method, path) in [
+        ("PROPFIND", "/"),
+        ("GET", "/"),
+        ("GET", &format!("{bucket}?list-type=2")),
+    ] {
         let (_, listing) = send_request(&host.config, method, path, "").await;
-        assert!(listing.contains("invoice") && !listing.contains(MARKER_FILE), "{listing}");
+        assert!(
+            listing.contains("invoice") && !listing.contains(MARKER_FILE),
+            "{listing}"
+        );
     }
     for path in [format!("/{MARKER_FILE}"), format!("{bucket}/{MARKER_FILE}")] {
         for method in ["GET", "PUT"] {
@@ -129,8 +162,14 @@ async fn callers_cannot_see_change_or_remove_the_marker() {
     }
     for method in ["COPY", "MOVE"] {
         let handler = host.config.create_handler(Arc::default()).unwrap();
-        send_request_to(handler, method, "/invoice", &[("destination", &format!("/{MARKER_FILE}"))], "")
-            .await;
+        send_request_to(
+            handler,
+            method,
+            "/invoice",
+            &[("destination", &format!("/{MARKER_FILE}"))],
+            "",
+        )
+        .await;
     }
     send_request(&host.config, "DELETE", "/", "").await;
     assert_eq!(fs::read(host.marker()).unwrap(), marker);

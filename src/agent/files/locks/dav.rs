@@ -40,21 +40,29 @@ impl DavLockSystem for RequestLocks {
         let grant = move |table: &mut LockTable| match &lock.owner {
             Some(owner) if owner.len() > MAX_OWNER_SIZE => Err(LockError::OwnerTooLarge),
             // Locking an unmapped URL creates a file, which a lock on the parent directory forbids.
-            _ if table.is_parent_locked_by_others(&lock) && !dir.exists(name) => Err(LockError::Locked),
+            _ if table.is_parent_locked_by_others(&lock) && !dir.exists(name) => {
+                Err(LockError::Locked)
+            }
             _ => table.grant(lock),
         };
-        Box::pin(
-            async move { if self.update_table(grant).await.is_ok() { Ok(dav_lock) } else { Err(dav_lock) } },
-        )
+        Box::pin(async move {
+            if self.update_table(grant).await.is_ok() {
+                Ok(dav_lock)
+            } else {
+                Err(dav_lock)
+            }
+        })
     }
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
         let components = normalized_components(path.as_rel_ospath());
         let request = self.request.clone();
         let token = token.to_owned();
-        Box::pin(
-            self.update_table(move |table| table.remove_lock(&components, &request.caller, &token).map(drop)),
-        )
+        Box::pin(self.update_table(move |table| {
+            table
+                .remove_lock(&components, &request.caller, &token)
+                .map(drop)
+        }))
     }
 
     fn refresh(
@@ -67,8 +75,11 @@ impl DavLockSystem for RequestLocks {
         let request = self.request.clone();
         let token = token.to_owned();
         Box::pin(self.update_table(move |table| {
-            let mut lock =
-                table.remove_lock(&normalized_components(path.as_rel_ospath()), &request.caller, &token)?;
+            let mut lock = table.remove_lock(
+                &normalized_components(path.as_rel_ospath()),
+                &request.caller,
+                &token,
+            )?;
             lock.expires_s = lock_expiry_seconds(lifetime);
             let dav_lock = to_dav_lock(&lock, &path);
             table.locks.push(lock);
@@ -95,11 +106,20 @@ impl DavLockSystem for RequestLocks {
                 self.load_table_once().await.is_some_and(has_token)
             } else {
                 self.request.tokens.get_or_init(|| tokens);
-                let change = if is_deep { WriteKind::Entry } else { WriteKind::Content };
-                self.is_write_allowed(path.as_rel_ospath().to_owned(), change).await
+                let change = if is_deep {
+                    WriteKind::Entry
+                } else {
+                    WriteKind::Content
+                };
+                self.is_write_allowed(path.as_rel_ospath().to_owned(), change)
+                    .await
             };
             // dav-server does not use the conflicting lock, so a placeholder is enough.
-            if is_ok { Ok(()) } else { Err(to_dav_lock(&WriteLock::default(), &path)) }
+            if is_ok {
+                Ok(())
+            } else {
+                Err(to_dav_lock(&WriteLock::default(), &path))
+            }
         })
     }
 
@@ -107,7 +127,9 @@ impl DavLockSystem for RequestLocks {
         let components = normalized_components(path.as_rel_ospath());
         let path = path.clone();
         Box::pin(async move {
-            let Some(table) = self.load_table_once().await else { return Vec::new() };
+            let Some(table) = self.load_table_once().await else {
+                return Vec::new();
+            };
             let locks = table.locks.iter().filter(|lock| lock.covers(&components));
             locks.map(|lock| to_dav_lock(lock, &path)).collect()
         })
@@ -118,7 +140,14 @@ impl DavLockSystem for RequestLocks {
         let is_deleted = move |lock: &WriteLock| lock.components.starts_with(&components);
         Box::pin(async move {
             // Do not create a lock table in a folder that has no locks.
-            if !self.load_table_once().await.ok_or(())?.locks.iter().any(&is_deleted) {
+            if !self
+                .load_table_once()
+                .await
+                .ok_or(())?
+                .locks
+                .iter()
+                .any(&is_deleted)
+            {
                 return Ok(());
             }
             let remove_locks = move |table: &mut LockTable| {
@@ -135,25 +164,36 @@ impl RequestLocks {
         &self,
         change: impl FnOnce(&mut LockTable) -> Result<T, LockError> + Send + 'static,
     ) -> Result<T, ()> {
-        self.record_error(storage::update_table(&self.dir, &self.shared, change).await).ok_or(())
+        self.record_error(storage::update_table(&self.dir, &self.shared, change).await)
+            .ok_or(())
     }
 }
 
 fn lock_expiry_seconds(lifetime: Option<Duration>) -> u64 {
     unix_seconds()
-        + lifetime.map_or(MAX_LOCK_TIMEOUT_S, |lifetime| lifetime.as_secs().clamp(1, MAX_LOCK_TIMEOUT_S))
+        + lifetime.map_or(MAX_LOCK_TIMEOUT_S, |lifetime| {
+            lifetime.as_secs().clamp(1, MAX_LOCK_TIMEOUT_S)
+        })
 }
 
 /// Formats a lock token as an `opaquelocktoken` URI (RFC 4918, appendix C).
 fn format_token(random: u128) -> String {
     let digits = format!("{random:032x}");
-    format!("opaquelocktoken:{}", [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-"))
+    format!(
+        "opaquelocktoken:{}",
+        [0..8, 8..12, 12..16, 16..20, 20..32]
+            .map(|part| &digits[part])
+            .join("-")
+    )
 }
 
 fn serialize_owner(owner: &Element) -> Option<String> {
     // dav-server gives the element the `D` prefix, but declares it only on the response's root.
     let mut owner = owner.clone();
-    owner.namespaces.get_or_insert_with(xmltree::Namespace::empty).force_put("D", "DAV:");
+    owner
+        .namespaces
+        .get_or_insert_with(xmltree::Namespace::empty)
+        .force_put("D", "DAV:");
     let mut text = Vec::new();
     owner.write(&mut text).ok()?;
     String::from_utf8(text).ok()
@@ -165,7 +205,11 @@ fn to_dav_lock(lock: &WriteLock, request_path: &DavPath) -> DavLock {
         token: lock.token.clone(),
         path: Box::new(DavPath::new(&lock.url).unwrap_or_else(|_| request_path.clone())),
         principal: None,
-        owner: lock.owner.as_ref().and_then(|owner| Element::parse(owner.as_bytes()).ok()).map(Box::new),
+        owner: lock
+            .owner
+            .as_ref()
+            .and_then(|owner| Element::parse(owner.as_bytes()).ok())
+            .map(Box::new),
         timeout_at: Some(SystemTime::now() + remaining),
         timeout: Some(remaining),
         shared: lock.is_shared,

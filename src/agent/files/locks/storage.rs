@@ -32,14 +32,19 @@ const IO_TIMEOUT: Duration = Duration::from_secs(8);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) fn unix_seconds() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs()
 }
 
 /// Reads the table and drops expired locks. Blocks on disk I/O.
 pub(super) fn read_table(dir: &Dir) -> Result<LockTable, LockError> {
     let read_file = || {
         let mut text = Vec::new();
-        dir.open(Path::new(LOCK_DIR).join(TABLE_FILE))?.take(MAX_TABLE_SIZE as u64).read_to_end(&mut text)?;
+        dir.open(Path::new(LOCK_DIR).join(TABLE_FILE))?
+            .take(MAX_TABLE_SIZE as u64)
+            .read_to_end(&mut text)?;
         io::Result::Ok(text)
     };
     // Retry once: on a network share, a read fails if another host replaces the file meanwhile.
@@ -72,7 +77,9 @@ pub(super) async fn update_table<T: Send + 'static>(
             }
         }
     };
-    let (_guard, lock) = timeout(IO_TIMEOUT, acquire).await.map_err(|_| LockError::Timeout)??;
+    let (_guard, lock) = timeout(IO_TIMEOUT, acquire)
+        .await
+        .map_err(|_| LockError::Timeout)??;
     run_blocking(dir, move |dir| {
         let mut table = read_table(dir)?;
         let result = update(&mut table)?;
@@ -90,14 +97,18 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 ) -> Result<T, LockError> {
     let dir = dir.clone();
     let result = timeout(IO_TIMEOUT, spawn_blocking(move || operation(&dir))).await;
-    result.map_err(|_| LockError::Timeout)?.map_err(io::Error::from)?
+    result
+        .map_err(|_| LockError::Timeout)?
+        .map_err(io::Error::from)?
 }
 
 /// Takes the file lock for updates, or returns `None` if another agent holds it.
 fn try_lock_table(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
     dir.create_dir_all(LOCK_DIR)?;
-    let lock = dir
-        .open_with(Path::new(LOCK_DIR).join(UPDATE_LOCK_FILE), OpenOptions::new().write(true).create(true))?;
+    let lock = dir.open_with(
+        Path::new(LOCK_DIR).join(UPDATE_LOCK_FILE),
+        OpenOptions::new().write(true).create(true),
+    )?;
     let lock = lock.into_std();
     // Proceed without the lock on file systems that do not support locking.
     Ok((!matches!(lock.try_lock(), Err(TryLockError::WouldBlock))).then_some(lock))
@@ -108,7 +119,8 @@ fn write_table(dir: &Arc<Dir>, table: &LockTable) -> Result<(), LockError> {
     if text.len() > MAX_TABLE_SIZE {
         return Err(LockError::TableFull);
     }
-    let (mut file, temp_file) = TempFile::create(dir.clone(), &Path::new(LOCK_DIR).join(TABLE_FILE))?;
+    let (mut file, temp_file) =
+        TempFile::create(dir.clone(), &Path::new(LOCK_DIR).join(TABLE_FILE))?;
     // Other agents may run as other users.
     if let Ok(existing) = dir.metadata(&temp_file.destination) {
         dir.set_permissions(&temp_file.temp_path, permissions_without_setuid(&existing))?;

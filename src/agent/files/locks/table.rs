@@ -48,12 +48,19 @@ impl WriteLock {
 impl LockTable {
     /// Removes expired locks, and those written by an agent whose clock is far ahead.
     pub(super) fn remove_expired(&mut self, now_s: u64) {
-        self.locks.retain(|lock| (now_s + 1..=now_s + 2 * MAX_LOCK_TIMEOUT_S).contains(&lock.expires_s));
+        self.locks
+            .retain(|lock| (now_s + 1..=now_s + 2 * MAX_LOCK_TIMEOUT_S).contains(&lock.expires_s));
     }
 
     pub(super) fn grant(&mut self, new: WriteLock) -> Result<(), LockError> {
-        let overlaps = |lock: &&WriteLock| lock.covers(&new.components) || new.covers(&lock.components);
-        if self.locks.iter().filter(overlaps).any(|lock| !(lock.is_shared && new.is_shared)) {
+        let overlaps =
+            |lock: &&WriteLock| lock.covers(&new.components) || new.covers(&lock.components);
+        if self
+            .locks
+            .iter()
+            .filter(overlaps)
+            .any(|lock| !(lock.is_shared && new.is_shared))
+        {
             return Err(LockError::Locked);
         }
         if self.locks.len() >= MAX_LOCKS {
@@ -65,8 +72,14 @@ impl LockTable {
 
     /// Returns whether the parent directory of `new` has locks, all of which belong to other callers.
     pub(super) fn is_parent_locked_by_others(&self, new: &WriteLock) -> bool {
-        let Some((_, parent)) = new.components.split_last() else { return false };
-        let mut locks = self.locks.iter().filter(|lock| lock.covers(parent)).peekable();
+        let Some((_, parent)) = new.components.split_last() else {
+            return false;
+        };
+        let mut locks = self
+            .locks
+            .iter()
+            .filter(|lock| lock.covers(parent))
+            .peekable();
         locks.peek().is_some() && locks.all(|lock| lock.caller != new.caller)
     }
 
@@ -78,7 +91,10 @@ impl LockTable {
         caller: &str,
         token: &str,
     ) -> Result<WriteLock, LockError> {
-        let matched = self.locks.iter().position(|lock| lock.token == token && lock.covers(components));
+        let matched = self
+            .locks
+            .iter()
+            .position(|lock| lock.token == token && lock.covers(components));
         match matched.ok_or(LockError::TokenNotFound)? {
             index if self.locks[index].caller == caller => Ok(self.locks.remove(index)),
             _ => Err(LockError::HeldByOtherCaller),
@@ -103,9 +119,14 @@ impl LockTable {
         if change == WriteKind::Content {
             return is_writable(components);
         }
-        let mut descendants = self.locks.iter().filter(|lock| lock.components.starts_with(components));
+        let mut descendants = self
+            .locks
+            .iter()
+            .filter(|lock| lock.components.starts_with(components));
         is_writable(components)
-            && components.split_last().is_none_or(|(_, parent)| is_writable(parent))
+            && components
+                .split_last()
+                .is_none_or(|(_, parent)| is_writable(parent))
             && descendants.all(|lock| holds(&lock.components))
     }
 }
@@ -129,9 +150,12 @@ mod tests {
     fn parent_lock_blocks_only_other_callers() {
         let mut table = LockTable::default();
         table.grant(lock("a")).unwrap();
-        let bobs = |path| WriteLock { caller: "bob".into(), ..lock(path) };
-        let matched =
-            [lock("a/x"), bobs("a/x"), bobs("a/b/x")].map(|new| table.is_parent_locked_by_others(&new));
+        let bobs = |path| WriteLock {
+            caller: "bob".into(),
+            ..lock(path)
+        };
+        let matched = [lock("a/x"), bobs("a/x"), bobs("a/b/x")]
+            .map(|new| table.is_parent_locked_by_others(&new));
         assert_eq!(matched, [false, true, false]);
     }
 
@@ -147,11 +171,20 @@ mod tests {
             (false, "a/b/c/d", WriteKind::Entry, true),
             (true, "a/b/c/d", WriteKind::Content, false),
         ] {
-            let table = LockTable { locks: vec![WriteLock { is_deep, ..lock("a/b") }] };
+            let table = LockTable {
+                locks: vec![WriteLock {
+                    is_deep,
+                    ..lock("a/b")
+                }],
+            };
             let allows = |caller, token: &str| {
                 table.allows_write(&lock(path).components, change, caller, &[token.into()])
             };
-            let got = [allows("ann", "a/b"), allows("ann", "other"), allows("bob", "a/b")];
+            let got = [
+                allows("ann", "a/b"),
+                allows("ann", "other"),
+                allows("bob", "a/b"),
+            ];
             assert_eq!(got, [true, is_writable, is_writable], "{path} {change:?}");
         }
     }

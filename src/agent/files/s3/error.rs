@@ -17,7 +17,11 @@ pub(super) struct S3Error {
 
 impl S3Error {
     pub(super) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
-        Self { status, code, message: message.into() }
+        Self {
+            status,
+            code,
+            message: message.into(),
+        }
     }
 
     pub(super) fn bad_request(code: &'static str, message: impl Into<String>) -> Self {
@@ -33,16 +37,26 @@ impl S3Error {
     }
 
     pub(super) fn no_such_key() -> Self {
-        Self::new(StatusCode::NOT_FOUND, "NoSuchKey", "the specified key does not exist")
+        Self::new(
+            StatusCode::NOT_FOUND,
+            "NoSuchKey",
+            "the specified key does not exist",
+        )
     }
 
     pub(super) fn directory_with_content() -> Self {
-        Self::invalid_argument("a key that ends with a slash represents a directory and cannot have content")
+        Self::invalid_argument(
+            "a key that ends with a slash represents a directory and cannot have content",
+        )
     }
 
     pub(super) fn precondition_failed() -> Self {
         let message = "at least one of the specified preconditions failed";
-        Self::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
+        Self::new(
+            StatusCode::PRECONDITION_FAILED,
+            "PreconditionFailed",
+            message,
+        )
     }
 
     pub(super) fn slow_down() -> Self {
@@ -61,9 +75,11 @@ impl From<FsError> for S3Error {
         let (status, code, message) = match error {
             FsError::NotFound => return Self::no_such_key(),
             FsError::Exists => return Self::precondition_failed(),
-            FsError::Forbidden => {
-                (StatusCode::FORBIDDEN, "AccessDenied", "permission denied by the agent's file system")
-            }
+            FsError::Forbidden => (
+                StatusCode::FORBIDDEN,
+                "AccessDenied",
+                "permission denied by the agent's file system",
+            ),
             FsError::InsufficientStorage => (
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
@@ -92,8 +108,14 @@ impl From<FsError> for S3Error {
 impl From<LockError> for S3Error {
     fn from(error: LockError) -> Self {
         match error {
-            LockError::Locked => Self::new(StatusCode::CONFLICT, "OperationAborted", error.to_string()),
-            _ => Self::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", error.to_string()),
+            LockError::Locked => {
+                Self::new(StatusCode::CONFLICT, "OperationAborted", error.to_string())
+            }
+            _ => Self::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "ServiceUnavailable",
+                error.to_string(),
+            ),
         }
     }
 }

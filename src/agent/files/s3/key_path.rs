@@ -19,12 +19,19 @@ pub(super) struct KeyPath {
 /// represent.
 pub(super) fn key_to_path(key: &str) -> Result<KeyPath, S3Error> {
     if key.len() > MAX_KEY_LEN {
-        let message = format!("object key is too long ({} bytes, maximum {MAX_KEY_LEN})", key.len());
+        let message = format!(
+            "object key is too long ({} bytes, maximum {MAX_KEY_LEN})",
+            key.len()
+        );
         return Err(S3Error::bad_request("KeyTooLongError", message));
     }
-    let (names, is_dir) = key.strip_suffix('/').map_or((key, false), |names| (names, true));
+    let (names, is_dir) = key
+        .strip_suffix('/')
+        .map_or((key, false), |names| (names, true));
     let invalid = |reason: &str| {
-        Err(S3Error::invalid_argument(format!("object key `{key}` is not a valid file path: {reason}")))
+        Err(S3Error::invalid_argument(format!(
+            "object key `{key}` is not a valid file path: {reason}"
+        )))
     };
     for name in names.split('/') {
         match name {
@@ -40,7 +47,10 @@ pub(super) fn key_to_path(key: &str) -> Result<KeyPath, S3Error> {
             _ => {}
         }
     }
-    Ok(KeyPath { path: names.into(), is_dir })
+    Ok(KeyPath {
+        path: names.into(),
+        is_dir,
+    })
 }
 
 #[cfg(test)]
@@ -55,12 +65,29 @@ mod tests {
         assert_eq!(path("a/b c.txt").unwrap(), ("a/b c.txt".into(), false));
         assert_eq!(path("a/").unwrap(), ("a".into(), true));
         assert_eq!(path("..a/b..").unwrap(), ("..a/b..".into(), false));
-        for key in
-            ["..", "../a", "a/../b", "a/..", "./a", "/a", "a//b", "a//", "/", "", "a/.warren-part-1", "a\0"]
-        {
+        for key in [
+            "..",
+            "../a",
+            "a/../b",
+            "a/..",
+            "./a",
+            "/a",
+            "a//b",
+            "a//",
+            "/",
+            "",
+            "a/.warren-part-1",
+            "a\0",
+        ] {
             let invalid = key_to_path(key).unwrap_err();
-            assert!(invalid.code == "InvalidArgument" && invalid.message.contains(key), "{invalid}");
+            assert!(
+                invalid.code == "InvalidArgument" && invalid.message.contains(key),
+                "{invalid}"
+            );
         }
-        assert_eq!(key_to_path(&"a".repeat(1025)).unwrap_err().code, "KeyTooLongError");
+        assert_eq!(
+            key_to_path(&"a".repeat(1025)).unwrap_err().code,
+            "KeyTooLongError"
+        );
     }
 }

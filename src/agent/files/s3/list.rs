@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     super::{
-        FileInfo, TEMP_PREFIX, file_or_dir_metadata, is_reserved_temp_name, remove_temp_if_abandoned,
-        unicode_names,
+        FileInfo, TEMP_PREFIX, file_or_dir_metadata, is_reserved_temp_name,
+        remove_temp_if_abandoned, unicode_names,
     },
     error::S3Error,
     key_path::MAX_KEY_LEN,
@@ -47,15 +47,22 @@ pub(super) struct ListPage {
 /// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of whatever a
 /// listing omits.
 pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Error> {
-    let mut walker = DirWalker { query, page: ListPage::default() };
+    let mut walker = DirWalker {
+        query,
+        page: ListPage::default(),
+    };
     // Start at the deepest directory that the prefix names.
-    let base = query.prefix.rfind('/').map_or("", |end| &query.prefix[..=end]);
-    let is_path = |name: &str| !matches!(name, "" | "." | "..") && !is_reserved_temp_name(name.as_bytes());
+    let base = query
+        .prefix
+        .rfind('/')
+        .map_or("", |end| &query.prefix[..=end]);
+    let is_path =
+        |name: &str| !matches!(name, "" | "." | "..") && !is_reserved_temp_name(name.as_bytes());
     let opened = match base {
         "" => dir.try_clone(),
-        base if base[..base.len() - 1].split('/').all(is_path) => {
-            dir.open_dir(unicode_names::match_unicode_form_on_disk(dir, Path::new(base)))
-        }
+        base if base[..base.len() - 1].split('/').all(is_path) => dir.open_dir(
+            unicode_names::match_unicode_form_on_disk(dir, Path::new(base)),
+        ),
         _ => return Ok(walker.page),
     };
     if let Some(opened) = ignore_not_found(opened, base)?
@@ -70,12 +77,20 @@ pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Erro
 fn ignore_not_found<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, S3Error> {
     match found {
         Ok(found) => Ok(Some(found)),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
             Ok(None)
         }
         Err(error) => {
             let message = format!("failed to list objects: cannot read `{key}`: {error}");
-            Err(S3Error { message, ..error.into() })
+            Err(S3Error {
+                message,
+                ..error.into()
+            })
         }
     }
 }
@@ -118,15 +133,24 @@ impl DirWalker<'_> {
 
     /// Scans `dir` and returns, in order, the next batch of names after `last` that may match the query.
     /// Directory names end with a slash.
-    fn next_sorted_name_batch(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, S3Error> {
+    fn next_sorted_name_batch(
+        &self,
+        dir: &Dir,
+        base: &str,
+        last: &str,
+    ) -> Result<Vec<String>, S3Error> {
         let mut batch = BinaryHeap::new();
         for entry in ignore_not_found(dir.entries(), base)?.into_iter().flatten() {
             if self.query.canceled.is_cancelled() {
                 return Err(io::Error::from(io::ErrorKind::Interrupted).into());
             }
-            let Some(entry) = ignore_not_found(entry, base)? else { continue };
+            let Some(entry) = ignore_not_found(entry, base)? else {
+                continue;
+            };
             // S3 keys must be valid UTF-8.
-            let Ok(mut name) = entry.file_name().into_string() else { continue };
+            let Ok(mut name) = entry.file_name().into_string() else {
+                continue;
+            };
             if name.starts_with(TEMP_PREFIX) {
                 if self.query.remove_abandoned {
                     remove_temp_if_abandoned(dir, &entry);
@@ -150,7 +174,12 @@ impl DirWalker<'_> {
     }
 
     fn can_match_query(&self, key: &str) -> bool {
-        let ListQuery { prefix, after, use_delimiter, .. } = self.query;
+        let ListQuery {
+            prefix,
+            after,
+            use_delimiter,
+            ..
+        } = self.query;
         let contains_marker =
             key.ends_with('/') && after.starts_with(key) && !(*use_delimiter && after == key);
         key.starts_with(prefix.as_str())
@@ -183,7 +212,10 @@ mod tests {
     /// Collects all keys, using pages of `max` entries.
     fn collect_keys(dir: &Dir, query: &ListQuery, max: usize) -> Vec<String> {
         let mut keys = Vec::new();
-        let mut query = ListQuery { max, ..query.clone() };
+        let mut query = ListQuery {
+            max,
+            ..query.clone()
+        };
         loop {
             let page = list_page(dir, &query).unwrap();
             assert!(page.entries.len() <= max);
@@ -212,9 +244,15 @@ mod tests {
             "e/e/e",
         ];
         let (_folder, dir) = create_tree(&files);
-        let order = ["a", "dir-2/x", "dir.txt", "dir/x", "dir/y.z", "dir/y/z", "dir0", "e/e/e", "Ü"];
+        let order = [
+            "a", "dir-2/x", "dir.txt", "dir/x", "dir/y.z", "dir/y/z", "dir0", "e/e/e", "Ü",
+        ];
         for max in [1, 2, 3, 5, 100] {
-            assert_eq!(collect_keys(&dir, &ListQuery::default(), max), order, "{max}");
+            assert_eq!(
+                collect_keys(&dir, &ListQuery::default(), max),
+                order,
+                "{max}"
+            );
         }
         let list_joined = |prefix: &str, use_delimiter, after: &str| {
             let query = ListQuery {
@@ -227,24 +265,46 @@ mod tests {
             assert!(pages.iter().all(|page| *page == pages[2]), "{pages:?}");
             pages[2].join(" ")
         };
-        assert_eq!(list_joined("", true, ""), "a dir-2/ dir.txt dir/ dir0 e/ empty/ Ü");
+        assert_eq!(
+            list_joined("", true, ""),
+            "a dir-2/ dir.txt dir/ dir0 e/ empty/ Ü"
+        );
         assert_eq!(list_joined("dir", true, ""), "dir-2/ dir.txt dir/ dir0");
         assert_eq!(list_joined("dir/", true, ""), "dir/x dir/y.z dir/y/");
         assert_eq!(list_joined("dir/y", false, ""), "dir/y.z dir/y/z");
-        assert_eq!(list_joined("", false, "dir/x"), "dir/y.z dir/y/z dir0 e/e/e Ü");
-        assert_eq!(list_joined("", false, "dir/"), "dir/x dir/y.z dir/y/z dir0 e/e/e Ü");
+        assert_eq!(
+            list_joined("", false, "dir/x"),
+            "dir/y.z dir/y/z dir0 e/e/e Ü"
+        );
+        assert_eq!(
+            list_joined("", false, "dir/"),
+            "dir/x dir/y.z dir/y/z dir0 e/e/e Ü"
+        );
         assert_eq!(list_joined("", true, "dir/"), "dir0 e/ empty/ Ü");
         for invalid_prefix in ["../", "dir//", "/", "a/", "x/y", "./", "dir/../"] {
-            assert_eq!(list_joined(invalid_prefix, false, ""), "", "{invalid_prefix}");
+            assert_eq!(
+                list_joined(invalid_prefix, false, ""),
+                "",
+                "{invalid_prefix}"
+            );
         }
     }
 
     #[test]
     fn listing_batches_names_and_stops_when_canceled() {
         let (_folder, dir) = create_tree(&["a/x/", "b/x/", "c/x/", "d/e"]);
-        let query = ListQuery { max: 1, ..ListQuery::default() };
-        let walker = DirWalker { query: &query, page: ListPage::default() };
-        assert_eq!(walker.next_sorted_name_batch(&dir, "", "").unwrap(), ["a/", "b/", "c/", "d/"]);
+        let query = ListQuery {
+            max: 1,
+            ..ListQuery::default()
+        };
+        let walker = DirWalker {
+            query: &query,
+            page: ListPage::default(),
+        };
+        assert_eq!(
+            walker.next_sorted_name_batch(&dir, "", "").unwrap(),
+            ["a/", "b/", "c/", "d/"]
+        );
         query.canceled.cancel();
         assert!(list_page(&dir, &query).is_err());
     }
@@ -252,7 +312,10 @@ mod tests {
     #[test]
     fn listing_uses_unicode_form_of_prefix() {
         let (_folder, dir) = create_tree(&["U\u{308}/a", "U\u{308}/b"]);
-        let query = ListQuery { prefix: "\u{dc}/".into(), ..ListQuery::default() };
+        let query = ListQuery {
+            prefix: "\u{dc}/".into(),
+            ..ListQuery::default()
+        };
         assert_eq!(collect_keys(&dir, &query, 1), ["\u{dc}/a", "\u{dc}/b"]);
     }
 
@@ -266,7 +329,10 @@ mod tests {
         ] {
             let found = ignore_not_found(Err::<(), _>(kind.into()), "may/");
             assert!(
-                found.as_ref().is_err_and(|s3_error| s3_error.message.contains("`may/`")) == code.is_some()
+                found
+                    .as_ref()
+                    .is_err_and(|s3_error| s3_error.message.contains("`may/`"))
+                    == code.is_some()
             );
             assert_eq!(found.err().map(|s3_error| s3_error.code), code);
         }
@@ -280,10 +346,19 @@ mod tests {
         let (folder, dir) = create_tree(&["a", "closed/b"]);
         let closed = folder.path().join("closed");
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o0)).unwrap();
-        let listed = list_page(&dir, &ListQuery { max: 9, ..ListQuery::default() });
+        let listed = list_page(
+            &dir,
+            &ListQuery {
+                max: 9,
+                ..ListQuery::default()
+            },
+        );
         // Root can read the directory regardless of its mode.
         let is_closed = fs::read_dir(&closed).is_err();
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
-        assert_eq!(listed.err().map(|s3_error| s3_error.code), is_closed.then_some("AccessDenied"));
+        assert_eq!(
+            listed.err().map(|s3_error| s3_error.code),
+            is_closed.then_some("AccessDenied")
+        );
     }
 }

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     super::{
-        FileInfo, S3_METADATA_ATTRIBUTE, dead_properties::attribute, file_or_dir_metadata, modified_time,
+        FileInfo, S3_METADATA_ATTRIBUTE, dead_properties::attribute, file_or_dir_metadata,
+        modified_time,
     },
     error::S3Error,
 };
@@ -51,36 +52,56 @@ impl ObjectMetadata {
         let is_stored = |name: &HeaderName| {
             STORED_HEADERS.contains(name) || name.as_str().starts_with(USER_METADATA_PREFIX)
         };
-        let stored = headers.keys().filter(|name| is_stored(name)).filter_map(|name| {
-            let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
-            let mut value: String = values.join(&b',').into_iter().map(char::from).collect();
-            if name == header::CONTENT_ENCODING {
-                // `aws-chunked` describes the request's framing, not the object.
-                let codings: Vec<_> = value.split(',').filter(|part| part.trim() != "aws-chunked").collect();
-                value = codings.join(",").trim().to_owned();
-            }
-            (!value.is_empty() || !STORED_HEADERS.contains(name)).then(|| (name.as_str().to_owned(), value))
-        });
-        Self { headers: stored.collect(), ..Self::default() }
+        let stored = headers
+            .keys()
+            .filter(|name| is_stored(name))
+            .filter_map(|name| {
+                let values: Vec<&[u8]> = headers
+                    .get_all(name)
+                    .iter()
+                    .map(HeaderValue::as_bytes)
+                    .collect();
+                let mut value: String = values.join(&b',').into_iter().map(char::from).collect();
+                if name == header::CONTENT_ENCODING {
+                    // `aws-chunked` describes the request's framing, not the object.
+                    let codings: Vec<_> = value
+                        .split(',')
+                        .filter(|part| part.trim() != "aws-chunked")
+                        .collect();
+                    value = codings.join(",").trim().to_owned();
+                }
+                (!value.is_empty() || !STORED_HEADERS.contains(name))
+                    .then(|| (name.as_str().to_owned(), value))
+            });
+        Self {
+            headers: stored.collect(),
+            ..Self::default()
+        }
     }
 
     /// Reads a file's metadata. If there is none or it is stale, the result has only the modification time,
     /// which is more precise than `Last-Modified`.
     pub(super) fn read(dir: &Dir, path: &Path) -> Self {
-        let Ok(file) = file_or_dir_metadata(dir, path) else { return Self::default() };
+        let Ok(file) = file_or_dir_metadata(dir, path) else {
+            return Self::default();
+        };
         let text = attribute::get(dir, path, S3_METADATA_ATTRIBUTE).unwrap_or_default();
         let stored = serde_json::from_slice::<Self>(&text).ok();
-        stored.filter(|stored| stored.content == describe_content(&file)).unwrap_or_else(|| Self {
-            headers: [(MTIME_HEADER.to_owned(), format_mtime(&file))].into(),
-            ..Self::default()
-        })
+        stored
+            .filter(|stored| stored.content == describe_content(&file))
+            .unwrap_or_else(|| Self {
+                headers: [(MTIME_HEADER.to_owned(), format_mtime(&file))].into(),
+                ..Self::default()
+            })
     }
 
     /// Stores the metadata of an upload whose content has been synced. On file systems without extended
     /// attributes, only the modification time is kept.
     pub(super) fn write(mut self, dir: &Dir, path: &Path) -> Result<(), S3Error> {
-        if let Some(time) =
-            self.headers.get(MTIME_HEADER).and_then(|time| modified_time::parse_unix_time(time))
+        if let Some(time) = self
+            .headers
+            .get(MTIME_HEADER)
+            .and_then(|time| modified_time::parse_unix_time(time))
         {
             modified_time::set_for_upload(dir, path, time);
         }
@@ -88,7 +109,9 @@ impl ObjectMetadata {
         let text = serde_json::to_vec(&self).map_err(io::Error::from)?;
         match attribute::set(dir, path, S3_METADATA_ATTRIBUTE, &text) {
             Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.headers.is_empty() => {
+            Err(error)
+                if error.kind() == io::ErrorKind::StorageFull && !self.headers.is_empty() =>
+            {
                 let message = "the agent's file system has no room for the object's metadata";
                 return Err(S3Error::bad_request("MetadataTooLarge", message));
             }
@@ -99,8 +122,13 @@ impl ObjectMetadata {
 
     pub(super) fn add_to_headers(&self, headers: &mut HeaderMap) {
         for (name, value) in &self.headers {
-            let value: Vec<u8> = value.chars().filter_map(|byte| u8::try_from(byte).ok()).collect();
-            if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(&value)) {
+            let value: Vec<u8> = value
+                .chars()
+                .filter_map(|byte| u8::try_from(byte).ok())
+                .collect();
+            if let (Ok(name), Ok(value)) =
+                (name.parse::<HeaderName>(), HeaderValue::from_bytes(&value))
+            {
                 headers.insert(name, value);
             }
         }
@@ -112,7 +140,10 @@ fn describe_content(file: &Metadata) -> String {
 }
 
 fn format_mtime(file: &Metadata) -> String {
-    FileInfo::from_metadata(file).modified.map(modified_time::format_unix_time).unwrap_or_default()
+    FileInfo::from_metadata(file)
+        .modified
+        .map(modified_time::format_unix_time)
+        .unwrap_or_default()
 }
 
 /// Returns a file's quoted ETag, which is the same as in WebDAV.

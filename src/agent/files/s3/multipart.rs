@@ -69,7 +69,11 @@ impl UploadManifest {
             _ => error.into(),
         })?;
         let upload: Self = serde_json::from_slice(&text).map_err(|_| S3Error::no_such_upload())?;
-        if upload.key == key { Ok(upload) } else { Err(S3Error::no_such_upload()) }
+        if upload.key == key {
+            Ok(upload)
+        } else {
+            Err(S3Error::no_such_upload())
+        }
     }
 }
 
@@ -80,8 +84,10 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
         return Err(S3Error::directory_with_content());
     }
     let id = format!("{:032x}", rand::random::<u128>());
-    let upload =
-        UploadManifest { key: request.key.clone(), metadata: ObjectMetadata::from_headers(&request.headers) };
+    let upload = UploadManifest {
+        key: request.key.clone(),
+        metadata: ObjectMetadata::from_headers(&request.headers),
+    };
     let dir = fs.dir.clone();
     let limits = fs.limits;
     let path = upload_dir(&id)?;
@@ -92,8 +98,14 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
         Ok(dir.write(path.join(MANIFEST_FILE), manifest)?)
     })
     .await?;
-    let result = XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
-    Ok(xml_response(result.with_element("Key", &request.key).with_element("UploadId", id).finish()))
+    let result =
+        XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
+    Ok(xml_response(
+        result
+            .with_element("Key", &request.key)
+            .with_element("UploadId", id)
+            .finish(),
+    ))
 }
 
 /// Creates the temporary file for a part. The part's ETag is included in its file name, so an upload cannot
@@ -105,10 +117,14 @@ async fn create_part_file(
 ) -> Result<(std::fs::File, TempFile, HeaderValue), S3Error> {
     request.allow_only_parameters(&["uploadId", "partNumber"])?;
     fs.check_writable()?;
-    let number =
-        request.parameter("partNumber").parse().ok().filter(|number| (1..=MAX_PARTS).contains(number));
-    let number: u32 = number
-        .ok_or_else(|| S3Error::invalid_argument(format!("part number must be between 1 and {MAX_PARTS}")))?;
+    let number = request
+        .parameter("partNumber")
+        .parse()
+        .ok()
+        .filter(|number| (1..=MAX_PARTS).contains(number));
+    let number: u32 = number.ok_or_else(|| {
+        S3Error::invalid_argument(format!("part number must be between 1 and {MAX_PARTS}"))
+    })?;
     let etag = format!("{:016x}-{number}", rand::random::<u64>());
     let path = upload_dir(id)?.join(format!("{number:05}-{etag}"));
     let dir = fs.dir.clone();
@@ -119,11 +135,18 @@ async fn create_part_file(
         Ok(TempFile::create(dir, &path)?)
     });
     let (file, part) = created.await?;
-    let etag = format!("\"{etag}\"").parse().map_err(|_| S3Error::no_such_upload())?;
+    let etag = format!("\"{etag}\"")
+        .parse()
+        .map_err(|_| S3Error::no_such_upload())?;
     Ok((file, part, etag))
 }
 
-pub(super) async fn upload_part(fs: &FolderFs, request: &S3Request, id: &str, body: S3Body) -> S3Result {
+pub(super) async fn upload_part(
+    fs: &FolderFs,
+    request: &S3Request,
+    id: &str,
+    body: S3Body,
+) -> S3Result {
     let (file, part, etag) = create_part_file(fs, request, id).await?;
     let mut response = empty_response(StatusCode::OK);
     *response.headers_mut() = write_body(fs, file, body).await?;
@@ -136,7 +159,8 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
     let source = objects::parse_copy_source(request)?;
     let range = request.header("x-amz-copy-source-range").map(|range| {
         let (first, end) = range.strip_prefix("bytes=")?.split_once('-')?;
-        Some((first.parse::<u64>().ok()?, end.parse::<u64>().ok()?)).filter(|(first, end)| first <= end)
+        Some((first.parse::<u64>().ok()?, end.parse::<u64>().ok()?))
+            .filter(|(first, end)| first <= end)
     });
     let Some(range) = range.unwrap_or(Some((0, u64::MAX - 1))) else {
         return Err(S3Error::invalid_argument(
@@ -154,20 +178,30 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
             &headers,
         )?;
         from.seek(SeekFrom::Start(range.0))?;
-        let length = from.metadata()?.len().min(range.1.saturating_add(1)).saturating_sub(range.0);
+        let length = from
+            .metadata()?
+            .len()
+            .min(range.1.saturating_add(1))
+            .saturating_sub(range.0);
         limits.check_write(&dir, length)?;
         io::copy(&mut from.take(length), &mut file)?;
         file.sync_all()?;
         part.persist()?;
         let modified = xml::format_timestamp(Some(std::time::SystemTime::now()));
-        let result = XmlWriter::new("CopyPartResult").with_element("ETag", etag.to_str().unwrap_or_default());
+        let result = XmlWriter::new("CopyPartResult")
+            .with_element("ETag", etag.to_str().unwrap_or_default());
         Ok(result.with_element("LastModified", modified).finish())
     });
     respond_with_keepalive(fs, copied).await
 }
 
 /// Serves `CompleteMultipartUpload`: concatenates the parts and renames the result into place.
-pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: String, body: S3Body) -> S3Result {
+pub(super) async fn complete_upload(
+    fs: &FolderFs,
+    request: S3Request,
+    id: String,
+    body: S3Body,
+) -> S3Result {
     request.allow_only_parameters(&["uploadId"])?;
     fs.check_writable()?;
     let conditions = Preconditions::from_headers(&request.headers)?;
@@ -175,7 +209,9 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
     let parsed = parts.iter().map(|part| {
         let number: u32 = part.get("PartNumber")?.trim().parse().ok()?;
         let etag = part.get("ETag")?.trim().trim_matches('"');
-        let is_etag = etag.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        let is_etag = etag
+            .bytes()
+            .all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
         is_etag.then(|| (number, format!("{number:05}-{etag}")))
     });
     let parts: Option<Vec<(u32, String)>> = parsed.collect();
@@ -193,11 +229,14 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
         let etag = match assemble_parts(&fs, &request.key, &id, parts, conditions).await {
             // A client that lost the response retries, by which time the parts are gone.
             Err(error) if matches!(error.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
-                etag_if_already_completed(&fs, &request.key, &id).await?.ok_or(error)?
+                etag_if_already_completed(&fs, &request.key, &id)
+                    .await?
+                    .ok_or(error)?
             }
             assembled => assembled?,
         };
-        let result = XmlWriter::new("CompleteMultipartUploadResult").with_element("Bucket", &request.bucket);
+        let result =
+            XmlWriter::new("CompleteMultipartUploadResult").with_element("Bucket", &request.bucket);
         let location = format!("/{}/{}", request.bucket, request.key);
         Ok(result
             .with_element("Key", &request.key)
@@ -246,16 +285,22 @@ async fn assemble_parts(
     id.clone_into(&mut metadata.upload);
     let fs = fs.clone();
     run_blocking(move || {
-        let files = parts.iter().filter_map(|(_, name)| dir.metadata(path.join(name)).ok());
-        fs.limits.check_write(&dir, files.map(|file| file.len()).sum())?;
+        let files = parts
+            .iter()
+            .filter_map(|(_, name)| dir.metadata(path.join(name)).ok());
+        fs.limits
+            .check_write(&dir, files.map(|file| file.len()).sum())?;
         for (number, name) in &parts {
-            let from = dir.open(path.join(name)).map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => {
-                    let message = format!("part {number} was not found or its ETag does not match");
-                    S3Error::bad_request("InvalidPart", message)
-                }
-                _ => error.into(),
-            })?;
+            let from = dir
+                .open(path.join(name))
+                .map_err(|error| match error.kind() {
+                    io::ErrorKind::NotFound => {
+                        let message =
+                            format!("part {number} was not found or its ETag does not match");
+                        S3Error::bad_request("InvalidPart", message)
+                    }
+                    _ => error.into(),
+                })?;
             // This copies within the kernel, and shares extents if the file system supports it.
             io::copy(&mut from.into_std(), &mut file)?;
         }
@@ -270,11 +315,19 @@ async fn assemble_parts(
 }
 
 /// Returns the object's ETag if upload `id` has already been completed.
-async fn etag_if_already_completed(fs: &FolderFs, key: &str, id: &str) -> Result<Option<String>, S3Error> {
+async fn etag_if_already_completed(
+    fs: &FolderFs,
+    key: &str,
+    id: &str,
+) -> Result<Option<String>, S3Error> {
     let id = id.to_owned();
     let read = move |dir: &Dir, path: &Path| {
         let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
-        Ok(file_or_dir_metadata(dir, path).ok().filter(|_| is_same_upload).as_ref().map(etag_of))
+        Ok(file_or_dir_metadata(dir, path)
+            .ok()
+            .filter(|_| is_same_upload)
+            .as_ref()
+            .map(etag_of))
     };
     Ok(fs.run_blocking_at(key_to_path(key)?.path, read).await?)
 }
@@ -312,13 +365,16 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
         for entry in dir.read_dir(upload_dir(&upload_id)?)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let Some((Ok(number), etag)) = name.split_once('-').map(|(number, etag)| (number.parse(), etag))
+            let Some((Ok(number), etag)) = name
+                .split_once('-')
+                .map(|(number, etag)| (number.parse(), etag))
             else {
                 continue;
             };
             let Ok(info) = entry.metadata() else { continue };
             // If a part was uploaded twice, list the newer one.
-            let is_older = |(_, other): &(String, Metadata)| other.modified().ok() > info.modified().ok();
+            let is_older =
+                |(_, other): &(String, Metadata)| other.modified().ok() > info.modified().ok();
             if !parts.get(&number).is_some_and(is_older) {
                 parts.insert(number, (etag.to_owned(), info));
             }
@@ -326,7 +382,10 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
         Ok(parts)
     })
     .await?;
-    let after: u32 = request.parameter("part-number-marker").parse().unwrap_or_default();
+    let after: u32 = request
+        .parameter("part-number-marker")
+        .parse()
+        .unwrap_or_default();
     let max = request.page_size("max-parts")?;
     let mut result = XmlWriter::new("ListPartsResult")
         .with_element("Bucket", &request.bucket)
@@ -343,7 +402,10 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
             part.add_element("PartNumber", number);
             part.add_element("ETag", format!("\"{etag}\""));
             part.add_element("Size", info.len());
-            part.add_element("LastModified", xml::format_timestamp(FileInfo::from_metadata(info).modified));
+            part.add_element(
+                "LastModified",
+                xml::format_timestamp(FileInfo::from_metadata(info).modified),
+            );
         });
     }
     Ok(xml_response(result.finish()))
@@ -366,19 +428,29 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
         for entry in dir.entries()? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(id) =
-                name.strip_prefix(TEMP_PREFIX).and_then(|name| name.strip_prefix(UPLOAD_DIR_PREFIX))
+            let Some(id) = name
+                .strip_prefix(TEMP_PREFIX)
+                .and_then(|name| name.strip_prefix(UPLOAD_DIR_PREFIX))
             else {
                 continue;
             };
-            let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else { continue };
-            let Ok(upload) = serde_json::from_slice::<UploadManifest>(&text) else { continue };
+            let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else {
+                continue;
+            };
+            let Ok(upload) = serde_json::from_slice::<UploadManifest>(&text) else {
+                continue;
+            };
             // The upload may have just been completed or aborted.
-            let Ok(created) = file_or_dir_metadata(dir, &Path::new(&name).join(MANIFEST_FILE)) else {
+            let Ok(created) = file_or_dir_metadata(dir, &Path::new(&name).join(MANIFEST_FILE))
+            else {
                 continue;
             };
             if upload.key.starts_with(&prefix) {
-                uploads.push((upload.key, id.to_owned(), FileInfo::from_metadata(&created).modified));
+                uploads.push((
+                    upload.key,
+                    id.to_owned(),
+                    FileInfo::from_metadata(&created).modified,
+                ));
             }
         }
         uploads.sort();
@@ -394,12 +466,17 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
     let is_truncated = uploads.len() > max;
     uploads.truncate(max);
     let is_encoded = request.parameter("encoding-type") == "url";
-    let mut result = XmlWriter::new("ListMultipartUploadsResult").with_element("Bucket", &request.bucket);
+    let mut result =
+        XmlWriter::new("ListMultipartUploadsResult").with_element("Bucket", &request.bucket);
     if is_encoded {
         result.add_element("EncodingType", "url");
     }
     let name = |key: &str| {
-        if is_encoded { warren_protocols::s3::percent_encode_object_key(key) } else { key.to_owned() }
+        if is_encoded {
+            warren_protocols::s3::percent_encode_object_key(key)
+        } else {
+            key.to_owned()
+        }
     };
     result.add_element("MaxUploads", max);
     result.add_element("IsTruncated", is_truncated);

@@ -16,8 +16,8 @@ use warren_protocols::s3::percent_encode_object_key;
 
 use super::{
     super::{
-        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata, mark_as_error,
-        sync_parent_dir, unicode_names,
+        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata,
+        mark_as_error, sync_parent_dir, unicode_names,
     },
     S3Request, S3Result, empty_response,
     error::S3Error,
@@ -54,7 +54,10 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
     request.allow_only_parameters(&RESPONSE_OVERRIDES.map(|(name, _)| name))?;
     let KeyPath { path, is_dir } = key_to_path(&request.key)?;
     let read = |dir: &Dir, path: &Path| {
-        Ok((FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?), ObjectMetadata::read(dir, path)))
+        Ok((
+            FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?),
+            ObjectMetadata::read(dir, path),
+        ))
     };
     let (info, metadata) = handler.fs.run_blocking_at(path, read).await?;
     if info.is_dir != is_dir {
@@ -62,24 +65,46 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
     }
     if is_dir {
         let mut response = empty_response(StatusCode::OK);
-        set_header(&mut response, header::CONTENT_TYPE, "application/x-directory");
+        set_header(
+            &mut response,
+            header::CONTENT_TYPE,
+            "application/x-directory",
+        );
         return Ok(response);
     }
     // The WebDAV handler would answer an unsatisfiable range with the whole file.
-    let range = request.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
-    let start = range.split_once('-').and_then(|(start, _)| start.parse::<u64>().ok());
+    let range = request
+        .header("range")
+        .and_then(|range| range.strip_prefix("bytes="))
+        .unwrap_or_default();
+    let start = range
+        .split_once('-')
+        .and_then(|(start, _)| start.parse::<u64>().ok());
     if start.is_some_and(|start| start >= info.length) || range == "-0" {
-        let message = format!("range {range} is not satisfiable (object size is {} bytes)", info.length);
-        return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
+        let message = format!(
+            "range {range} is not satisfiable (object size is {} bytes)",
+            info.length
+        );
+        return Err(S3Error::new(
+            StatusCode::RANGE_NOT_SATISFIABLE,
+            "InvalidRange",
+            message,
+        ));
     }
     let mut get = Request::builder()
         .method(&request.method)
         .uri(format!("/{}", percent_encode_object_key(&request.key)));
-    let forwarded = FORWARDED_HEADERS.iter().filter_map(|name| Some((name, request.headers.get(name)?)));
+    let forwarded = FORWARDED_HEADERS
+        .iter()
+        .filter_map(|name| Some((name, request.headers.get(name)?)));
     // It would also ignore a suffix range that is longer than the file.
-    let suffix = range.strip_prefix('-').and_then(|length| length.parse::<u64>().ok());
+    let suffix = range
+        .strip_prefix('-')
+        .and_then(|length| length.parse::<u64>().ok());
     let is_whole_file = info.length > 0 && suffix.is_some_and(|length| length > info.length);
-    for (name, value) in forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(',')) {
+    for (name, value) in
+        forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(','))
+    {
         get = if name == header::RANGE && is_whole_file {
             get.header(name, "bytes=0-")
         } else if name == header::IF_MATCH || name == header::IF_NONE_MATCH {
@@ -88,8 +113,9 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
             get.header(name, value)
         };
     }
-    let get =
-        get.body(Empty::<Bytes>::new()).map_err(|error| S3Error::invalid_argument(error.to_string()))?;
+    let get = get
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| S3Error::invalid_argument(error.to_string()))?;
     let mut response = handler.dav.handle(get).await;
     match response.status() {
         StatusCode::PRECONDITION_FAILED => return Err(S3Error::precondition_failed()),
@@ -109,10 +135,13 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
 
 /// Quotes the ETags in a list. HTTP requires the quotes, but S3 does not.
 fn quote_etags(list: &str) -> String {
-    let quoted = list
-        .split(',')
-        .map(str::trim)
-        .map(|etag| if etag == "*" || etag.contains('"') { etag.to_owned() } else { format!("\"{etag}\"") });
+    let quoted = list.split(',').map(str::trim).map(|etag| {
+        if etag == "*" || etag.contains('"') {
+            etag.to_owned()
+        } else {
+            format!("\"{etag}\"")
+        }
+    });
     quoted.collect::<Vec<_>>().join(", ")
 }
 
@@ -129,9 +158,16 @@ impl Preconditions {
         let must_not_exist = match text(header::IF_NONE_MATCH).as_deref() {
             None => false,
             Some("*") => true,
-            Some(_) => return Err(S3Error::not_implemented("If-None-Match supports only `*` on uploads")),
+            Some(_) => {
+                return Err(S3Error::not_implemented(
+                    "If-None-Match supports only `*` on uploads",
+                ));
+            }
         };
-        Ok(Self { must_not_exist, if_match: text(header::IF_MATCH) })
+        Ok(Self {
+            must_not_exist,
+            if_match: text(header::IF_MATCH),
+        })
     }
 
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110, section 13.1). Fails with `NoSuchKey` or
@@ -171,7 +207,11 @@ pub(super) fn commit_upload(
         let _guard = fs.shared.rename_lock.lock();
         conditions.check(&dir, &destination)?;
         fs.locks.check_write(&destination, WriteKind::Content)?;
-        if conditions.must_not_exist { temp_file.rename_if_absent() } else { temp_file.rename() }?;
+        if conditions.must_not_exist {
+            temp_file.rename_if_absent()
+        } else {
+            temp_file.rename()
+        }?;
         FileInfo::from_metadata(&file_or_dir_metadata(&dir, &destination)?)
     };
     sync_parent_dir(&dir, &destination)?;
@@ -245,7 +285,9 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
         check_locks(fs, &path, WriteKind::Content).await?;
         let limits = fs.limits;
         fs.run_blocking_at(path, move |dir, path| {
-            limits.check_write(dir, 0).and_then(|()| dir.create_dir_all(path))
+            limits
+                .check_write(dir, 0)
+                .and_then(|()| dir.create_dir_all(path))
         })
         .await?;
         return Ok(empty_response(StatusCode::OK));
@@ -272,12 +314,15 @@ pub(super) fn parse_copy_source(request: &S3Request) -> Result<KeyPath, S3Error>
     let source = request.header("x-amz-copy-source").unwrap_or_default();
     let (source, version) = source.split_once("?versionId=").unwrap_or((source, "null"));
     let source = percent_decode_str(source.trim_start_matches('/')).decode_utf8();
-    let source = source.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
+    let source =
+        source.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
     match source.split_once('/') {
-        Some((bucket, key)) if bucket == request.bucket && version == "null" => match key_to_path(key)? {
-            KeyPath { is_dir: true, .. } => Err(S3Error::no_such_key()),
-            file => Ok(file),
-        },
+        Some((bucket, key)) if bucket == request.bucket && version == "null" => {
+            match key_to_path(key)? {
+                KeyPath { is_dir: true, .. } => Err(S3Error::no_such_key()),
+                file => Ok(file),
+            }
+        }
         _ => Err(S3Error::not_implemented(format!(
             "cannot copy `{source}`: the source must be an unversioned object in bucket `{}`",
             request.bucket
@@ -292,12 +337,21 @@ pub(super) fn open_copy_source(
     headers: &HeaderMap,
 ) -> Result<std::fs::File, S3Error> {
     const CONDITION_PREFIX: &str = "x-amz-copy-source-if-";
-    for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with(CONDITION_PREFIX)) {
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| name.as_str().starts_with(CONDITION_PREFIX))
+    {
         if name != "x-amz-copy-source-if-match" {
-            return Err(S3Error::not_implemented(format!("`{name}` is not supported")));
+            return Err(S3Error::not_implemented(format!(
+                "`{name}` is not supported"
+            )));
         }
         let if_match = Some(etag_text(value));
-        Preconditions { must_not_exist: false, if_match }.check(dir, path)?;
+        Preconditions {
+            must_not_exist: false,
+            if_match,
+        }
+        .check(dir, path)?;
     }
     // Check the file type first: opening a pipe would block forever.
     if file_or_dir_metadata(dir, path)?.is_dir() {
@@ -314,7 +368,8 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
     // The source is opened first, so that a failed copy creates no directories.
     let headers = request.headers.clone();
     let open = move |dir: &Dir, path: &Path| {
-        Ok(open_copy_source(dir, path, &headers).map(|file| (file, ObjectMetadata::read(dir, path))))
+        Ok(open_copy_source(dir, path, &headers)
+            .map(|file| (file, ObjectMetadata::read(dir, path))))
     };
     let (mut from, mut metadata) = fs.run_blocking_at(source.path, open).await??;
     let (mut file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
@@ -329,23 +384,39 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
         file.sync_all()?;
         let info = commit_upload(&owned_fs, temp_file, metadata, &conditions)?;
         let result = XmlWriter::new("CopyObjectResult").with_element("ETag", quoted_etag(&info));
-        Ok(result.with_element("LastModified", xml::format_timestamp(info.modified)).finish())
+        Ok(result
+            .with_element("LastModified", xml::format_timestamp(info.modified))
+            .finish())
     });
     respond_with_keepalive(fs, copied).await
 }
 
 /// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in place.
-pub(super) async fn delete_object(fs: &FolderFs, key: &str, if_match: Option<String>) -> Result<(), S3Error> {
+pub(super) async fn delete_object(
+    fs: &FolderFs,
+    key: &str,
+    if_match: Option<String>,
+) -> Result<(), S3Error> {
     fs.check_writable()?;
     let KeyPath { path, is_dir } = key_to_path(key)?;
     check_locks(fs, &path, WriteKind::Entry).await?;
     if if_match.is_some() {
-        let conditions = Preconditions { must_not_exist: false, if_match };
-        fs.run_blocking_at(path.clone(), move |dir, path| Ok(conditions.check(dir, path))).await??;
+        let conditions = Preconditions {
+            must_not_exist: false,
+            if_match,
+        };
+        fs.run_blocking_at(path.clone(), move |dir, path| {
+            Ok(conditions.check(dir, path))
+        })
+        .await??;
     }
     let remove = move |dir: &Dir, path: &Path| {
         use io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
-        let removed = if is_dir { dir.remove_dir(path) } else { dir.remove_file(path) };
+        let removed = if is_dir {
+            dir.remove_dir(path)
+        } else {
+            dir.remove_file(path)
+        };
         removed.or_else(|error| match error.kind() {
             NotFound | NotADirectory | IsADirectory | DirectoryNotEmpty => Ok(()),
             _ => Err(error),
@@ -368,10 +439,17 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     let mut has_errors = false;
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
-        let is_unsupported =
-            |name: &&str| file.get(*name).is_some_and(|value| !["", "null"].contains(&value.as_str()));
-        let deleted = match ["Size", "LastModifiedTime", "VersionId"].into_iter().find(is_unsupported) {
-            Some(name) => Err(S3Error::not_implemented(format!("`{name}` is not supported"))),
+        let is_unsupported = |name: &&str| {
+            file.get(*name)
+                .is_some_and(|value| !["", "null"].contains(&value.as_str()))
+        };
+        let deleted = match ["Size", "LastModifiedTime", "VersionId"]
+            .into_iter()
+            .find(is_unsupported)
+        {
+            Some(name) => Err(S3Error::not_implemented(format!(
+                "`{name}` is not supported"
+            ))),
             None => delete_object(fs, key, file.get("ETag").cloned()).await,
         };
         has_errors |= deleted.is_err();

@@ -50,26 +50,40 @@ pub(crate) enum ChecksumHasher {
 impl S3Body {
     pub(super) fn new(headers: &HeaderMap, body: Incoming) -> Self {
         let (checksums, is_chunked) = declared_checksums(headers);
-        let length = headers.get("x-amz-decoded-content-length").filter(|_| is_chunked);
+        let length = headers
+            .get("x-amz-decoded-content-length")
+            .filter(|_| is_chunked);
         let declared_length = length.and_then(|length| length.to_str().ok()?.trim().parse().ok());
         let chunks = is_chunked.then(AwsChunkedDecoder::default);
-        Self { body, buffer: BytesMut::new(), chunks, checksums, declared_length, received: 0 }
+        Self {
+            body,
+            buffer: BytesMut::new(),
+            chunks,
+            checksums,
+            declared_length,
+            received: 0,
+        }
     }
 
     /// Returns the next piece of content, or `None` at the end.
     pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, S3Error> {
         loop {
             if let Some(chunks) = &mut self.chunks {
-                let malformed =
-                    |reason| S3Error::invalid_argument(format!("malformed aws-chunked body: {reason}"));
+                let malformed = |reason| {
+                    S3Error::invalid_argument(format!("malformed aws-chunked body: {reason}"))
+                };
                 if let Some(bytes) = chunks.decode(&mut self.buffer).map_err(malformed)? {
                     return Ok(Some(self.update_checksums(bytes)));
                 }
             }
-            let Some(frame) = self.body.frame().await else { return Ok(None) };
+            let Some(frame) = self.body.frame().await else {
+                return Ok(None);
+            };
             let incomplete =
                 |_| S3Error::bad_request("IncompleteBody", "the request body ended unexpectedly");
-            let Ok(bytes) = frame.map_err(incomplete)?.into_data() else { continue };
+            let Ok(bytes) = frame.map_err(incomplete)?.into_data() else {
+                continue;
+            };
             match self.chunks {
                 Some(_) => self.buffer.extend_from_slice(&bytes),
                 None if bytes.is_empty() => {}
@@ -80,33 +94,57 @@ impl S3Body {
 
     fn update_checksums(&mut self, bytes: Bytes) -> Bytes {
         self.received += bytes.len() as u64;
-        self.checksums.iter_mut().for_each(|checksum| checksum.hasher.update(&bytes));
+        self.checksums
+            .iter_mut()
+            .for_each(|checksum| checksum.hasher.update(&bytes));
         bytes
     }
 
     /// Verifies the content's length and checksums. Returns the checksum headers for the response.
     pub(super) fn verify(mut self) -> Result<HeaderMap, S3Error> {
-        let is_complete = self.chunks.as_ref().is_none_or(AwsChunkedDecoder::is_complete);
-        if !is_complete || self.declared_length.is_some_and(|length| length != self.received) {
+        let is_complete = self
+            .chunks
+            .as_ref()
+            .is_none_or(AwsChunkedDecoder::is_complete);
+        if !is_complete
+            || self
+                .declared_length
+                .is_some_and(|length| length != self.received)
+        {
             let message = format!(
                 "the request body does not match its declared length (received {} bytes)",
                 self.received
             );
             return Err(S3Error::bad_request("IncompleteBody", message));
         }
-        let trailers = self.chunks.take().map(|chunks| chunks.trailers).unwrap_or_default();
+        let trailers = self
+            .chunks
+            .take()
+            .map(|chunks| chunks.trailers)
+            .unwrap_or_default();
         let mut headers = HeaderMap::new();
-        for Checksum { name, hasher, expected } in self.checksums {
-            let trailer =
-                trailers.iter().find(|(key, _)| name == key.as_str()).map(|(_, value)| value.clone());
+        for Checksum {
+            name,
+            hasher,
+            expected,
+        } in self.checksums
+        {
+            let trailer = trailers
+                .iter()
+                .find(|(key, _)| name == key.as_str())
+                .map(|(_, value)| value.clone());
             let computed = hasher.finish();
-            if let Some(expected) = expected.or(trailer).filter(|expected| *expected != computed) {
+            if let Some(expected) = expected
+                .or(trailer)
+                .filter(|expected| *expected != computed)
+            {
                 let message = format!("{name} mismatch: expected {expected}, computed {computed}");
                 return Err(S3Error::bad_request("BadDigest", message));
             }
-            if let (true, Ok(computed)) =
-                (name.as_str().starts_with(CHECKSUM_PREFIX), HeaderValue::from_str(&computed))
-            {
+            if let (true, Ok(computed)) = (
+                name.as_str().starts_with(CHECKSUM_PREFIX),
+                HeaderValue::from_str(&computed),
+            ) {
                 headers.insert(name, computed);
             }
         }
@@ -130,17 +168,32 @@ impl S3Body {
 
 /// Returns the distinct checksums that the headers declare, and whether the body is `aws-chunked`.
 fn declared_checksums(headers: &HeaderMap) -> (Vec<Checksum>, bool) {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::trim);
+    let text = |name: &str| {
+        headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .map(str::trim)
+    };
     let mut checksums: Vec<Checksum> = Vec::new();
     let mut expect = |name: &str, expected: Option<String>| {
         // Skip duplicates, because every checksum adds work for each byte.
         if checksums.iter().any(|checksum| checksum.name == name) {
             return;
         }
-        let (Ok(name), Some(hasher)) = (name.parse(), ChecksumHasher::for_header(name)) else { return };
-        checksums.push(Checksum { name, hasher, expected });
+        let (Ok(name), Some(hasher)) = (name.parse(), ChecksumHasher::for_header(name)) else {
+            return;
+        };
+        checksums.push(Checksum {
+            name,
+            hasher,
+            expected,
+        });
     };
-    for name in headers.keys().map(HeaderName::as_str).filter(|name| name.starts_with(CHECKSUM_PREFIX)) {
+    for name in headers
+        .keys()
+        .map(HeaderName::as_str)
+        .filter(|name| name.starts_with(CHECKSUM_PREFIX))
+    {
         expect(name, text(name).map(str::to_owned));
     }
     expect("content-md5", text("content-md5").map(str::to_owned));
@@ -148,9 +201,12 @@ fn declared_checksums(headers: &HeaderMap) -> (Vec<Checksum>, bool) {
     expect("x-amz-content-sha256", sha256_hex_to_base64(content));
     let is_chunked = content.starts_with("STREAMING-");
     if is_chunked {
-        text("x-amz-trailer").into_iter().flat_map(|names| names.split(',')).for_each(|name| {
-            expect(&name.trim().to_ascii_lowercase(), None);
-        });
+        text("x-amz-trailer")
+            .into_iter()
+            .flat_map(|names| names.split(','))
+            .for_each(|name| {
+                expect(&name.trim().to_ascii_lowercase(), None);
+            });
     }
     checksums.retain(|checksum| {
         checksum.expected.is_some() || checksum.name.as_str().starts_with(CHECKSUM_PREFIX)
@@ -192,7 +248,9 @@ impl ChecksumHasher {
 
 /// Converts a hex SHA-256 digest to base64. Returns `None` for other values, such as `UNSIGNED-PAYLOAD`.
 fn sha256_hex_to_base64(digits: &str) -> Option<String> {
-    let bytes = hex::decode(digits).ok().filter(|bytes| bytes.len() == SHA256_OUTPUT_LEN)?;
+    let bytes = hex::decode(digits)
+        .ok()
+        .filter(|bytes| bytes.len() == SHA256_OUTPUT_LEN)?;
     Some(BASE64_STANDARD.encode(bytes))
 }
 
@@ -209,22 +267,32 @@ mod tests {
             hasher.finish()
         };
         // The standard CRC check values for "123456789".
-        assert_eq!(checksum("x-amz-checksum-crc32"), BASE64_STANDARD.encode(0xcbf4_3926_u32.to_be_bytes()));
-        assert_eq!(checksum("x-amz-checksum-crc32c"), BASE64_STANDARD.encode(0xe306_9283_u32.to_be_bytes()));
+        assert_eq!(
+            checksum("x-amz-checksum-crc32"),
+            BASE64_STANDARD.encode(0xcbf4_3926_u32.to_be_bytes())
+        );
+        assert_eq!(
+            checksum("x-amz-checksum-crc32c"),
+            BASE64_STANDARD.encode(0xe306_9283_u32.to_be_bytes())
+        );
         assert_eq!(
             checksum("x-amz-checksum-crc64nvme"),
             BASE64_STANDARD.encode(0xae8b_1486_0a79_9888_u64.to_be_bytes())
         );
         assert_eq!(checksum("content-md5"), "JfnnlDI7RTiF9RgfG2JNCw==");
         let digits = "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225";
-        assert_eq!(Some(checksum("x-amz-content-sha256")), sha256_hex_to_base64(digits));
+        assert_eq!(
+            Some(checksum("x-amz-content-sha256")),
+            sha256_hex_to_base64(digits)
+        );
         assert_eq!(sha256_hex_to_base64("UNSIGNED-PAYLOAD"), None);
     }
 
     #[test]
     fn duplicate_checksum_declarations_are_merged() {
         let mut headers = HeaderMap::new();
-        let mut set = |name: &'static str, value: &'static str| headers.append(name, value.parse().unwrap());
+        let mut set =
+            |name: &'static str, value: &'static str| headers.append(name, value.parse().unwrap());
         set("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER");
         set("x-amz-checksum-sha1", "abc=");
         set(
@@ -232,9 +300,17 @@ mod tests {
             "x-amz-checksum-sha1, x-amz-checksum-crc32,x-amz-checksum-crc32,X-Amz-Checksum-CRC32",
         );
         let (checksums, is_chunked) = declared_checksums(&headers);
-        let checksums: Vec<_> =
-            checksums.iter().map(|checksum| (checksum.name.as_str(), checksum.expected.as_deref())).collect();
-        assert_eq!(checksums, [("x-amz-checksum-sha1", Some("abc=")), ("x-amz-checksum-crc32", None)]);
+        let checksums: Vec<_> = checksums
+            .iter()
+            .map(|checksum| (checksum.name.as_str(), checksum.expected.as_deref()))
+            .collect();
+        assert_eq!(
+            checksums,
+            [
+                ("x-amz-checksum-sha1", Some("abc=")),
+                ("x-amz-checksum-crc32", None)
+            ]
+        );
         assert!(is_chunked);
     }
 }

@@ -17,9 +17,17 @@ async fn read_only_folder_rejects_writes_before_parsing_xml() {
     for path in ["/drop?delete".to_owned(), format!("/drop/a?uploadId={id}")] {
         for (write, code) in [(false, "AccessDenied"), (true, "MalformedXML")] {
             let config = folder_config(folder.path(), write);
-            let (_, text) =
-                send_request(&config, "POST", &format!("{PATH_PREFIX}{path}"), "<!DOCTYPE a><a/>").await;
-            assert!(text.contains(&format!("<Code>{code}</Code>")), "{path}: {text}");
+            let (_, text) = send_request(
+                &config,
+                "POST",
+                &format!("{PATH_PREFIX}{path}"),
+                "<!DOCTYPE a><a/>",
+            )
+            .await;
+            assert!(
+                text.contains(&format!("<Code>{code}</Code>")),
+                "{path}: {text}"
+            );
         }
     }
 }
@@ -29,14 +37,30 @@ async fn webdav_rejects_doctype_and_oversized_xml() {
     let folder = tempfile::tempdir().unwrap();
     let config = folder_config(folder.path(), false);
     let propfind = "<propfind xmlns=\"DAV:\"><allprop/></propfind>";
-    assert_eq!(send_request(&config, "PROPFIND", "/", propfind).await.0, StatusCode::MULTI_STATUS);
+    assert_eq!(
+        send_request(&config, "PROPFIND", "/", propfind).await.0,
+        StatusCode::MULTI_STATUS
+    );
     let with_doctype = format!("<!DOCTYPE propfind>{propfind}");
-    assert_eq!(send_request(&config, "PROPFIND", "/", &with_doctype).await.0, StatusCode::BAD_REQUEST);
-    let deep =
-        propfind.replace("<allprop/>", &format!("<prop>{}{}</prop>", "<a>".repeat(31), "</a>".repeat(31)));
-    assert_eq!(send_request(&config, "PROPFIND", "/", &deep).await.0, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        send_request(&config, "PROPFIND", "/", &with_doctype)
+            .await
+            .0,
+        StatusCode::BAD_REQUEST
+    );
+    let deep = propfind.replace(
+        "<allprop/>",
+        &format!("<prop>{}{}</prop>", "<a>".repeat(31), "</a>".repeat(31)),
+    );
+    assert_eq!(
+        send_request(&config, "PROPFIND", "/", &deep).await.0,
+        StatusCode::BAD_REQUEST
+    );
     let long = " ".repeat(70_000);
-    assert_eq!(send_request(&config, "PROPFIND", "/", &long).await.0, StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(
+        send_request(&config, "PROPFIND", "/", &long).await.0,
+        StatusCode::PAYLOAD_TOO_LARGE
+    );
 }
 
 #[tokio::test]
@@ -56,12 +80,21 @@ async fn concurrent_copies_are_limited() {
         )
         .await
     };
-    let others = shared.copy_permits.try_acquire_many(MAX_CONCURRENT_COPIES as u32).unwrap();
+    let others = shared
+        .copy_permits
+        .try_acquire_many(MAX_CONCURRENT_COPIES as u32)
+        .unwrap();
     let (status, text) = copy().await;
-    assert!(status == StatusCode::SERVICE_UNAVAILABLE && text.contains("<Code>SlowDown<"), "{text}");
+    assert!(
+        status == StatusCode::SERVICE_UNAVAILABLE && text.contains("<Code>SlowDown<"),
+        "{text}"
+    );
     drop(others);
     assert_eq!(copy().await.0, StatusCode::OK);
-    assert_eq!(shared.copy_permits.available_permits(), MAX_CONCURRENT_COPIES);
+    assert_eq!(
+        shared.copy_permits.available_permits(),
+        MAX_CONCURRENT_COPIES
+    );
 }
 
 #[tokio::test]
@@ -70,7 +103,14 @@ async fn multipart_uploads_are_listed_in_pages() {
     let config = folder_config(folder.path(), true);
     for key in ["c", "a", "b", "a"] {
         assert_eq!(
-            send_request(&config, "POST", &format!("{PATH_PREFIX}/drop/{key}?uploads"), "").await.0,
+            send_request(
+                &config,
+                "POST",
+                &format!("{PATH_PREFIX}/drop/{key}?uploads"),
+                ""
+            )
+            .await
+            .0,
             StatusCode::OK
         );
     }
@@ -97,8 +137,13 @@ async fn multipart_uploads_are_listed_in_pages() {
 async fn empty_file_etag_does_not_look_like_md5() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("empty"), "").unwrap();
-    let (_, text) =
-        send_request(&folder_config(folder.path(), false), "GET", &format!("{PATH_PREFIX}/drop"), "").await;
+    let (_, text) = send_request(
+        &folder_config(folder.path(), false),
+        "GET",
+        &format!("{PATH_PREFIX}/drop"),
+        "",
+    )
+    .await;
     assert!(text.contains("<ETag>&quot;0-"), "{text}");
 }
 
@@ -128,7 +173,13 @@ async fn conditions_ranges_and_directory_keys_are_honored_or_refused() {
     }
     for condition in ["<Size>3</Size>", "<VersionId>1</VersionId>"] {
         let body = format!("<Delete><Object><Key>a</Key>{condition}</Object></Delete>");
-        let (_, text) = send_request(&config, "POST", &format!("{PATH_PREFIX}/drop?delete"), &body).await;
+        let (_, text) = send_request(
+            &config,
+            "POST",
+            &format!("{PATH_PREFIX}/drop?delete"),
+            &body,
+        )
+        .await;
         assert!(text.contains("<Code>NotImplemented<"), "{text}");
     }
     assert!(folder.path().join("a").exists() && !folder.path().join("b").exists());
@@ -146,11 +197,16 @@ async fn concurrent_if_match_puts_have_one_winner() {
         let etag = listed.split("&quot;").nth(1).unwrap().to_owned();
         let put = async |body: &str| {
             let handler = config.create_handler(shared.clone()).unwrap();
-            send_request_to(handler, "PUT", &path, &[("if-match", &etag)], body).await.0
+            send_request_to(handler, "PUT", &path, &[("if-match", &etag)], body)
+                .await
+                .0
         };
         let (one, other) = tokio::join!(put("1"), put("22"));
         assert_eq!(
-            [one, other].iter().filter(|status| **status == StatusCode::OK).count(),
+            [one, other]
+                .iter()
+                .filter(|status| **status == StatusCode::OK)
+                .count(),
             1,
             "{one} {other}"
         );

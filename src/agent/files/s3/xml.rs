@@ -24,7 +24,10 @@ pub(super) struct XmlWriter {
 
 impl XmlWriter {
     pub(super) fn new(root: &'static str) -> Self {
-        Self { text: format!("<{root} xmlns=\"{NAMESPACE}\">"), root }
+        Self {
+            text: format!("<{root} xmlns=\"{NAMESPACE}\">"),
+            root,
+        }
     }
 
     pub(super) fn with_element(mut self, name: &str, value: impl ToString) -> Self {
@@ -33,7 +36,10 @@ impl XmlWriter {
     }
 
     pub(super) fn add_element(&mut self, name: &str, value: impl ToString) {
-        self.text.push_str(&format!("<{name}>{}</{name}>", escape_xml(&value.to_string())));
+        self.text.push_str(&format!(
+            "<{name}>{}</{name}>",
+            escape_xml(&value.to_string())
+        ));
     }
 
     /// Adds an object key without dropping the characters that XML 1.0 does not allow. As with Amazon S3, a
@@ -43,7 +49,10 @@ impl XmlWriter {
             escaped if escaped.is_empty() => format!("&#{};", u32::from(character)),
             escaped => escaped,
         };
-        self.text.push_str(&format!("<{name}>{}</{name}>", key.chars().map(escape).collect::<String>()));
+        self.text.push_str(&format!(
+            "<{name}>{}</{name}>",
+            key.chars().map(escape).collect::<String>()
+        ));
     }
 
     pub(super) fn add_nested(&mut self, name: &str, write: impl FnOnce(&mut Self)) {
@@ -60,7 +69,9 @@ impl XmlWriter {
 /// Formats a time in whole seconds, rounded down as in `Last-Modified`. Rounding up would hide a change that
 /// follows within the same second from clients that compare times.
 pub(super) fn format_timestamp(time: Option<SystemTime>) -> String {
-    let time = time.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or_default();
+    let time = time
+        .and_then(|time| Timestamp::try_from(time).ok())
+        .unwrap_or_default();
     time.strftime("%Y-%m-%dT%H:%M:%S.000Z").to_string()
 }
 
@@ -80,7 +91,9 @@ pub(super) async fn read_xml_records(
 fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord), S3Error> {
     let malformed = |reason: String| S3Error::bad_request("MalformedXML", reason);
     if may_have_doctype(text) {
-        return Err(malformed("the XML body must be UTF-8 and must not contain a DOCTYPE".into()));
+        return Err(malformed(
+            "the XML body must be UTF-8 and must not contain a DOCTYPE".into(),
+        ));
     }
     let mut records = Vec::new();
     let mut top_level = XmlRecord::new();
@@ -126,10 +139,19 @@ mod tests {
     fn parser_preserves_whitespace_and_decodes_entities() {
         let text = b"<?xml version=\"1.0\"?>\n<Delete xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\n <Object>\n  <Key> a&amp;b&#13;</Key>\n </Object><Object><Key> </Key><VersionId>x</VersionId></Object><Quiet>true</Quiet></Delete>";
         let (records, top_level) = parse_records(text, "Object").unwrap();
-        assert_eq!(records.iter().map(|record| &*record["Key"]).collect::<Vec<_>>(), [" a&b\r", " "]);
+        assert_eq!(
+            records
+                .iter()
+                .map(|record| &*record["Key"])
+                .collect::<Vec<_>>(),
+            [" a&b\r", " "]
+        );
         assert_eq!(top_level["Quiet"], "true");
         for wrong in ["<a><b></a>", &"<a>".repeat(MAX_DEPTH + 1)] {
-            assert_eq!(parse_records(wrong.as_bytes(), "Object").unwrap_err().code, "MalformedXML");
+            assert_eq!(
+                parse_records(wrong.as_bytes(), "Object").unwrap_err().code,
+                "MalformedXML"
+            );
         }
     }
 
@@ -137,9 +159,17 @@ mod tests {
     fn document_with_doctype_is_rejected() {
         let text = "<!DOCTYPE a [<!ENTITY b 'c'>]><a><Object><Key>&b;</Key></Object></a>";
         let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for text in [text.as_bytes(), b"<!DOCTYPE a><a/>", &wide, &[b"\xff\xfe", &*wide].concat()] {
+        for text in [
+            text.as_bytes(),
+            b"<!DOCTYPE a><a/>",
+            &wide,
+            &[b"\xff\xfe", &*wide].concat(),
+        ] {
             let s3_error = parse_records(text, "Object").unwrap_err();
-            assert!(s3_error.code == "MalformedXML" && s3_error.message.contains("DOCTYPE"), "{s3_error}");
+            assert!(
+                s3_error.code == "MalformedXML" && s3_error.message.contains("DOCTYPE"),
+                "{s3_error}"
+            );
         }
     }
 
@@ -148,7 +178,10 @@ mod tests {
         let mut document = XmlWriter::new("R").with_element("A", "<&>\"\r\u{1}ü");
         document.add_nested("G", |group| group.add_element("B", 1));
         let text = document.finish();
-        assert!(text.ends_with("<A>&lt;&amp;&gt;&quot;&#13;ü</A><G><B>1</B></G></R>"), "{text}");
+        assert!(
+            text.ends_with("<A>&lt;&amp;&gt;&quot;&#13;ü</A><G><B>1</B></G></R>"),
+            "{text}"
+        );
         let mut document = XmlWriter::new("R");
         document.add_key("K", "<\u{1}");
         assert!(document.finish().ends_with("<K>&lt;&#1;</K></R>"));

@@ -69,14 +69,24 @@ fn next_maintenance_task(
         return Some(MaintenanceTask::LeaveJointConsensus);
     }
     let is_removed = |agent: &AgentId| state.departed.contains(agent);
-    let unrecorded =
-        membership.nodes.keys().find(|agent| !state.members.contains_key(agent) && !is_removed(agent));
-    let learner =
-        |agent: &AgentId| !membership.voters.contains(agent) && membership.nodes.contains_key(agent);
-    let next = || caught_up.iter().find(|agent| learner(agent) && !is_removed(agent));
+    let unrecorded = membership
+        .nodes
+        .keys()
+        .find(|agent| !state.members.contains_key(agent) && !is_removed(agent));
+    let learner = |agent: &AgentId| {
+        !membership.voters.contains(agent) && membership.nodes.contains_key(agent)
+    };
+    let next = || {
+        caught_up
+            .iter()
+            .find(|agent| learner(agent) && !is_removed(agent))
+    };
     let full = membership.voters.len() >= MAX_VOTERS;
     let vote = || {
-        let dead = dead.iter().find(|agent| membership.voters.contains(agent)).copied();
+        let dead = dead
+            .iter()
+            .find(|agent| membership.voters.contains(agent))
+            .copied();
         match next() {
             Some(next) if !full => Some(MaintenanceTask::Promote(*next)),
             Some(_) => dead.map(MaintenanceTask::Demote),
@@ -108,8 +118,13 @@ fn common_feature_level(
     own: FeatureLevel,
     others: &BTreeMap<AgentId, FeatureLevel>,
 ) -> FeatureLevel {
-    let of =
-        |agent: &AgentId| if *agent == me { own } else { others.get(agent).copied().unwrap_or_default() };
+    let of = |agent: &AgentId| {
+        if *agent == me {
+            own
+        } else {
+            others.get(agent).copied().unwrap_or_default()
+        }
+    };
     membership.nodes.keys().map(of).min().unwrap_or_default()
 }
 
@@ -130,7 +145,10 @@ impl ConditionTimer {
         for agent in matching {
             self.0.entry(*agent).or_insert(now);
         }
-        let due = self.0.iter().filter(|(_, since)| now.duration_since(**since) >= min_duration);
+        let due = self
+            .0
+            .iter()
+            .filter(|(_, since)| now.duration_since(**since) >= min_duration);
         due.map(|(agent, _)| *agent).collect()
     }
 }
@@ -142,8 +160,11 @@ fn health_changes(
     observed: &BTreeMap<AgentId, (HealthState, &'static str)>,
 ) -> Vec<HealthChange> {
     let changes = state.members.iter().filter_map(|(agent, record)| {
-        let (status, detail) =
-            if *agent == me { (HealthState::Up, "group leader") } else { *observed.get(agent)? };
+        let (status, detail) = if *agent == me {
+            (HealthState::Up, "group leader")
+        } else {
+            *observed.get(agent)?
+        };
         let change = || HealthChange {
             member: *agent,
             resource: None,
@@ -178,7 +199,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             }
         }
         let min_duration = promotion_delay(member.options.profile);
-        let caught_up = caught_up.update_and_list_sustained(&caught_up_learners(&member), now, min_duration);
+        let caught_up =
+            caught_up.update_and_list_sustained(&caught_up_learners(&member), now, min_duration);
         let down = down_voters(&member);
         let dead = dead.update_and_list_sustained(&down, now, member.tuning.dead_voter_timeout);
         if let Err(error) = run_next_task(&member, &caught_up, &dead, &down).await {
@@ -192,7 +214,8 @@ async fn commit_health_changes(member: &Arc<LocalMember>, changes: Vec<HealthCha
         tracing::info!(agent = %change.member, health = change.status.into_str(), reason = change.detail, "agent health changed");
     }
     let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
-    if let Err(error) = commit_own_command(member, GroupCommand::Health { changes }, deadline).await {
+    if let Err(error) = commit_own_command(member, GroupCommand::Health { changes }, deadline).await
+    {
         tracing::debug!(error = %error, "failed to commit health changes, retrying");
     }
 }
@@ -205,11 +228,19 @@ fn caught_up_learners(member: &LocalMember) -> Vec<AgentId> {
     let (Some(last), Some(replication)) = (metrics.last_log_index, metrics.replication) else {
         return Vec::new();
     };
-    let learners = membership.nodes.keys().filter(|agent| !membership.voters.contains(agent));
+    let learners = membership
+        .nodes
+        .keys()
+        .filter(|agent| !membership.voters.contains(agent));
     let caught_up = learners.filter(|agent| {
-        let matched = replication.get(&agent.number()).and_then(|id| id.map(|id| id.index));
+        let matched = replication
+            .get(&agent.number())
+            .and_then(|id| id.map(|id| id.index));
         let close = matched.is_some_and(|matched| last.saturating_sub(matched) < MAX_LEARNER_LAG);
-        close && observed.get(agent).is_some_and(|(health, _)| *health == HealthState::Up)
+        close
+            && observed
+                .get(agent)
+                .is_some_and(|(health, _)| *health == HealthState::Up)
     });
     caught_up.copied().collect()
 }
@@ -217,8 +248,17 @@ fn caught_up_learners(member: &LocalMember) -> Vec<AgentId> {
 /// Returns the voters that no member can reach.
 fn down_voters(member: &LocalMember) -> Vec<AgentId> {
     let observed = member.peers.health();
-    let down = |voter: &AgentId| observed.get(voter).is_some_and(|(health, _)| *health == HealthState::Down);
-    member.membership().voters.into_iter().filter(down).collect()
+    let down = |voter: &AgentId| {
+        observed
+            .get(voter)
+            .is_some_and(|(health, _)| *health == HealthState::Down)
+    };
+    member
+        .membership()
+        .voters
+        .into_iter()
+        .filter(down)
+        .collect()
 }
 
 async fn run_next_task(
@@ -228,33 +268,62 @@ async fn run_next_task(
     down: &[AgentId],
 ) -> Result<(), LeaderError> {
     // Wait for a concurrent membership change, which may affect what is needed.
-    let Ok(_guard) = member.membership_lock.try_lock() else { return Ok(()) };
+    let Ok(_guard) = member.membership_lock.try_lock() else {
+        return Ok(());
+    };
     let membership = member.membership();
-    let level =
-        common_feature_level(&membership, member.me(), member.tuning.level, &member.peers.feature_levels());
-    let live = membership.voters.iter().filter(|voter| !down.contains(voter)).count();
-    let Some(task) = next_maintenance_task(&membership, &member.state(), level, caught_up, dead, live) else {
+    let level = common_feature_level(
+        &membership,
+        member.me(),
+        member.tuning.level,
+        &member.peers.feature_levels(),
+    );
+    let live = membership
+        .voters
+        .iter()
+        .filter(|voter| !down.contains(voter))
+        .count();
+    let Some(task) =
+        next_maintenance_task(&membership, &member.state(), level, caught_up, dead, live)
+    else {
         return Ok(());
     };
     tracing::debug!(task = task.into_str(), "running group maintenance");
     let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
     match task {
-        MaintenanceTask::LeaveJointConsensus => membership::leave_joint_consensus(member, deadline).await,
+        MaintenanceTask::LeaveJointConsensus => {
+            membership::leave_joint_consensus(member, deadline).await
+        }
         MaintenanceTask::WriteRecord(agent) => {
             let node = membership.nodes.get(&agent).cloned().unwrap_or_default();
             // The leader does not know the agent's version. The agent reports it with its next join request.
-            let version = if agent == member.me() { member.options.version.clone() } else { String::new() };
-            let joining = JoiningMember { agent, node, version, level };
-            membership::write_member_record(member, &joining, deadline).await.map(drop)
+            let version = if agent == member.me() {
+                member.options.version.clone()
+            } else {
+                String::new()
+            };
+            let joining = JoiningMember {
+                agent,
+                node,
+                version,
+                level,
+            };
+            membership::write_member_record(member, &joining, deadline)
+                .await
+                .map(drop)
         }
         MaintenanceTask::RaiseFeatureLevel(level) => {
             tracing::info!(feature_level = %level, "raising the group's feature level");
-            commit_own_command(member, GroupCommand::Level { level }, deadline).await.map(drop)
+            commit_own_command(member, GroupCommand::Level { level }, deadline)
+                .await
+                .map(drop)
         }
         MaintenanceTask::RemoveNode(agent) => {
             membership::remove_raft_node(member, &membership, agent, deadline).await
         }
-        MaintenanceTask::Promote(agent) => membership::promote_learner(member, agent, deadline).await,
+        MaintenanceTask::Promote(agent) => {
+            membership::promote_learner(member, agent, deadline).await
+        }
         MaintenanceTask::Demote(agent) => {
             membership::demote_voter(member, &membership, agent, deadline).await
         }
@@ -282,7 +351,10 @@ mod tests {
 
     fn membership_of(nodes: &[u64], voters: &[u64]) -> RaftMembership {
         RaftMembership {
-            nodes: nodes.iter().map(|n| (id(*n), RaftNode::default())).collect(),
+            nodes: nodes
+                .iter()
+                .map(|n| (id(*n), RaftNode::default()))
+                .collect(),
             voters: voters.iter().map(|n| id(*n)).collect(),
             joint: false,
         }
@@ -298,7 +370,13 @@ mod tests {
                 version: String::new(),
             };
             let request = RequestId(u128::from(*number));
-            state.apply(&Proposal { request, at_ms: 1, command }).unwrap();
+            state
+                .apply(&Proposal {
+                    request,
+                    at_ms: 1,
+                    command,
+                })
+                .unwrap();
         }
         state
     }
@@ -309,8 +387,19 @@ mod tests {
         caught_up: &[AgentId],
         dead: &[AgentId],
     ) -> Option<MaintenanceTask> {
-        let live = membership.voters.iter().filter(|voter| !dead.contains(voter)).count();
-        next_maintenance_task(membership, state, FeatureLevel::OLDEST, caught_up, dead, live)
+        let live = membership
+            .voters
+            .iter()
+            .filter(|voter| !dead.contains(voter))
+            .count();
+        next_maintenance_task(
+            membership,
+            state,
+            FeatureLevel::OLDEST,
+            caught_up,
+            dead,
+            live,
+        )
     }
 
     #[test]
@@ -327,20 +416,33 @@ mod tests {
         };
         assert_eq!(level(&[(2, newest)]), newest);
         assert_eq!(level(&[(2, FeatureLevel::OLDEST)]), FeatureLevel::OLDEST);
-        assert_eq!(level(&[]), FeatureLevel::OLDEST, "an unresponsive member counts as the oldest level");
+        assert_eq!(
+            level(&[]),
+            FeatureLevel::OLDEST,
+            "an unresponsive member counts as the oldest level"
+        );
         assert_eq!(
             next_maintenance_task(&two, &state(&[1, 2]), newest, &[], &[], 2),
             Some(MaintenanceTask::RaiseFeatureLevel(newest))
         );
         let mut raised = state(&[1, 2]);
         raised.level = newest;
-        assert_eq!(next_maintenance_task(&two, &raised, newest, &[], &[], 2), None);
+        assert_eq!(
+            next_maintenance_task(&two, &raised, newest, &[], &[], 2),
+            None
+        );
     }
 
     #[test]
     fn unfinished_changes_come_before_promotion() {
-        let joint = RaftMembership { joint: true, ..membership_of(&[1, 2], &[1]) };
-        assert_eq!(task_for(&joint, &state(&[1]), &[id(2)], &[]), Some(MaintenanceTask::LeaveJointConsensus));
+        let joint = RaftMembership {
+            joint: true,
+            ..membership_of(&[1, 2], &[1])
+        };
+        assert_eq!(
+            task_for(&joint, &state(&[1]), &[id(2)], &[]),
+            Some(MaintenanceTask::LeaveJointConsensus)
+        );
         assert_eq!(
             task_for(&membership_of(&[1, 2], &[1]), &state(&[1]), &[id(2)], &[]),
             Some(MaintenanceTask::WriteRecord(id(2)))
@@ -351,18 +453,33 @@ mod tests {
             "no member is removed without a request"
         );
         assert_eq!(
-            task_for(&membership_of(&[1, 2], &[1]), &state(&[1, 2]), &[id(2)], &[]),
+            task_for(
+                &membership_of(&[1, 2], &[1]),
+                &state(&[1, 2]),
+                &[id(2)],
+                &[]
+            ),
             Some(MaintenanceTask::Promote(id(2)))
         );
-        assert_eq!(task_for(&membership_of(&[1, 2], &[1]), &state(&[1, 2]), &[], &[]), None);
-        assert_eq!(task_for(&membership_of(&[1, 2], &[1, 2]), &state(&[1, 2]), &[], &[]), None);
+        assert_eq!(
+            task_for(&membership_of(&[1, 2], &[1]), &state(&[1, 2]), &[], &[]),
+            None
+        );
+        assert_eq!(
+            task_for(&membership_of(&[1, 2], &[1, 2]), &state(&[1, 2]), &[], &[]),
+            None
+        );
     }
 
     #[test]
     fn removed_member_is_not_recorded_again() {
         let mut state = state(&[1, 2]);
         let leave = GroupCommand::Leave { member: id(2) };
-        let proposal = Proposal { request: RequestId(9), at_ms: 2, command: leave };
+        let proposal = Proposal {
+            request: RequestId(9),
+            at_ms: 2,
+            command: leave,
+        };
         state.apply(&proposal).unwrap();
         assert_eq!(
             task_for(&membership_of(&[1, 2], &[1]), &state, &[id(2)], &[]),
@@ -370,20 +487,43 @@ mod tests {
         );
         // A removal that has to wait does not block promotions.
         let three = membership_of(&[1, 2, 3], &[1, 2]);
-        assert_eq!(task_for(&three, &state, &[], &[]), Some(MaintenanceTask::WriteRecord(id(3))));
+        assert_eq!(
+            task_for(&three, &state, &[], &[]),
+            Some(MaintenanceTask::WriteRecord(id(3)))
+        );
         let request = RequestId(10);
         let name = "a3".to_owned();
         let peer_address = "h:1".to_owned();
-        let join = GroupCommand::Join { member: id(3), name, peer_address, version: String::new() };
-        state.apply(&Proposal { request, at_ms: 3, command: join }).unwrap();
-        assert_eq!(task_for(&three, &state, &[id(3)], &[]), Some(MaintenanceTask::Promote(id(3))));
-        assert_eq!(task_for(&three, &state, &[], &[]), Some(MaintenanceTask::RemoveNode(id(2))));
+        let join = GroupCommand::Join {
+            member: id(3),
+            name,
+            peer_address,
+            version: String::new(),
+        };
+        state
+            .apply(&Proposal {
+                request,
+                at_ms: 3,
+                command: join,
+            })
+            .unwrap();
+        assert_eq!(
+            task_for(&three, &state, &[id(3)], &[]),
+            Some(MaintenanceTask::Promote(id(3)))
+        );
+        assert_eq!(
+            task_for(&three, &state, &[], &[]),
+            Some(MaintenanceTask::RemoveNode(id(2)))
+        );
     }
 
     #[test]
     fn sixth_member_stays_learner() {
         let all = [1, 2, 3, 4, 5, 6];
-        assert_eq!(task_for(&membership_of(&all, &all[..5]), &state(&all), &[id(6)], &[]), None);
+        assert_eq!(
+            task_for(&membership_of(&all, &all[..5]), &state(&all), &[id(6)], &[]),
+            None
+        );
         assert_eq!(
             task_for(&membership_of(&all, &all[..4]), &state(&all), &[id(6)], &[]),
             Some(MaintenanceTask::Promote(id(6)))
@@ -394,10 +534,20 @@ mod tests {
     fn dead_voter_is_replaced_by_learner() {
         let all = [1, 2, 3, 4, 5, 6];
         let full = membership_of(&all, &all[..5]);
-        assert_eq!(task_for(&full, &state(&all), &[id(6)], &[id(2)]), Some(MaintenanceTask::Demote(id(2))));
-        assert_eq!(task_for(&full, &state(&all), &[], &[id(2)]), None, "no learner can replace it");
+        assert_eq!(
+            task_for(&full, &state(&all), &[id(6)], &[id(2)]),
+            Some(MaintenanceTask::Demote(id(2)))
+        );
+        assert_eq!(
+            task_for(&full, &state(&all), &[], &[id(2)]),
+            None,
+            "no learner can replace it"
+        );
         let freed = membership_of(&all, &[1, 3, 4, 5]);
-        assert_eq!(task_for(&freed, &state(&all), &[id(6)], &[]), Some(MaintenanceTask::Promote(id(6))));
+        assert_eq!(
+            task_for(&freed, &state(&all), &[id(6)], &[]),
+            Some(MaintenanceTask::Promote(id(6)))
+        );
         let small = membership_of(&[1, 2, 3], &[1, 2]);
         assert_eq!(
             task_for(&small, &state(&[1, 2, 3]), &[id(3)], &[id(2)]),
@@ -417,9 +567,20 @@ mod tests {
             Some(MaintenanceTask::Demote(id(2))),
             "three voters survive another failure, but three of four do not"
         );
-        assert_eq!(alone(&[1, 2, 3, 4, 5], &[2, 3]), Some(MaintenanceTask::Demote(id(2))));
-        assert_eq!(alone(&[1, 2, 3, 4, 5], &[2]), None, "demotion would not improve fault tolerance");
-        assert_eq!(alone(&[1, 2, 3], &[2]), None, "two voters cannot survive a failure");
+        assert_eq!(
+            alone(&[1, 2, 3, 4, 5], &[2, 3]),
+            Some(MaintenanceTask::Demote(id(2)))
+        );
+        assert_eq!(
+            alone(&[1, 2, 3, 4, 5], &[2]),
+            None,
+            "demotion would not improve fault tolerance"
+        );
+        assert_eq!(
+            alone(&[1, 2, 3], &[2]),
+            None,
+            "two voters cannot survive a failure"
+        );
     }
 
     #[test]
@@ -428,11 +589,26 @@ mod tests {
         let start = Instant::now();
         let min_duration = Duration::from_secs(2);
         let at = |ms| start + Duration::from_millis(ms);
-        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(0), min_duration), []);
-        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(1_900), min_duration), []);
-        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(2_000), min_duration), [id(2)]);
-        assert_eq!(caught_up.update_and_list_sustained(&[], at(2_100), min_duration), []);
-        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(2_200), min_duration), []);
+        assert_eq!(
+            caught_up.update_and_list_sustained(&[id(2)], at(0), min_duration),
+            []
+        );
+        assert_eq!(
+            caught_up.update_and_list_sustained(&[id(2)], at(1_900), min_duration),
+            []
+        );
+        assert_eq!(
+            caught_up.update_and_list_sustained(&[id(2)], at(2_000), min_duration),
+            [id(2)]
+        );
+        assert_eq!(
+            caught_up.update_and_list_sustained(&[], at(2_100), min_duration),
+            []
+        );
+        assert_eq!(
+            caught_up.update_and_list_sustained(&[id(2)], at(2_200), min_duration),
+            []
+        );
     }
 
     #[test]
@@ -445,7 +621,10 @@ mod tests {
         ]);
         let changes = health_changes(&state, id(1), &observed);
         assert_eq!(
-            changes.iter().map(|c| (c.member, c.status)).collect::<Vec<_>>(),
+            changes
+                .iter()
+                .map(|c| (c.member, c.status))
+                .collect::<Vec<_>>(),
             [(id(3), HealthState::Down)]
         );
         assert_eq!(health_changes(&state, id(1), &BTreeMap::new()), []);

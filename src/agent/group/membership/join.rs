@@ -37,10 +37,15 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError> {
     let started = Instant::now();
     let deadline = started + BOOTSTRAP_TIMEOUT;
-    let nodes: std::collections::BTreeMap<_, _> = [(member.me().number(), member.raft_node())].into();
+    let nodes: std::collections::BTreeMap<_, _> =
+        [(member.me().number(), member.raft_node())].into();
     let initialized = timeout_at(deadline, member.raft.initialize(nodes)).await;
-    match initialized.map_err(|_| JoinError::Timeout { last: "the local disk is too slow".to_owned() })? {
-        Ok(()) => tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped"),
+    match initialized.map_err(|_| JoinError::Timeout {
+        last: "the local disk is too slow".to_owned(),
+    })? {
+        Ok(()) => {
+            tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped")
+        }
         Err(RaftError::APIError(InitializeError::NotAllowed(_)))
             if member.membership().nodes.contains_key(&member.me()) => {}
         Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
@@ -69,7 +74,12 @@ pub(crate) async fn join(
         if Instant::now() + pause >= deadline {
             return Err(JoinError::Timeout { last });
         }
-        if member.stop.run_until_cancelled(sleep(pause)).await.is_none() {
+        if member
+            .stop
+            .run_until_cancelled(sleep(pause))
+            .await
+            .is_none()
+        {
             return Err(JoinError::Stopped("shutting down".to_owned()));
         }
     }
@@ -84,7 +94,8 @@ pub(crate) async fn join(
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
         Err(_) => Err(JoinError::Timeout {
-            last: "the join was accepted, but the Raft log was not replicated to this agent".to_owned(),
+            last: "the join was accepted, but the Raft log was not replicated to this agent"
+                .to_owned(),
         }),
     }
 }
@@ -94,7 +105,12 @@ pub(crate) async fn join(
 /// that this member never received.
 pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
     // A member that has just discarded its log has no leader to wait for.
-    let mut due = Instant::now() + if member.log.has_entries() { ANNOUNCE_INTERVAL } else { Duration::ZERO };
+    let mut due = Instant::now()
+        + if member.log.has_entries() {
+            ANNOUNCE_INTERVAL
+        } else {
+            Duration::ZERO
+        };
     loop {
         let fallback = member.context.fallback.lock().clone();
         let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
@@ -114,12 +130,21 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
             peers.shuffle(&mut rand::rng());
             match try_all_peers(&member, &peers, Instant::now() + ANNOUNCE_TIMEOUT).await {
                 JoinRoundOutcome::Joined => tracing::debug!("announced this agent to its group"),
-                JoinRoundOutcome::Retry(error) => tracing::debug!(error, "failed to announce this agent"),
-                JoinRoundOutcome::Failed(error) => tracing::debug!(%error, "failed to announce this agent"),
+                JoinRoundOutcome::Retry(error) => {
+                    tracing::debug!(error, "failed to announce this agent")
+                }
+                JoinRoundOutcome::Failed(error) => {
+                    tracing::debug!(%error, "failed to announce this agent")
+                }
             }
             due = Instant::now() + ANNOUNCE_INTERVAL;
         }
-        if member.stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await.is_none() {
+        if member
+            .stop
+            .run_until_cancelled(sleep(RETRY_INTERVAL))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -169,13 +194,19 @@ async fn try_all_peers(
         // A new agent may be able to reach a follower, but not the leader.
         let forward = !member.log.has_entries() && unreachable_leader;
         let reply = send_join_request(member, peer, &address, forward, deadline).await;
-        if let Some(follower) = redirected_by.take().filter(|_| matches!(reply, JoinReply::Unavailable(_))) {
+        if let Some(follower) = redirected_by
+            .take()
+            .filter(|_| matches!(reply, JoinReply::Unavailable(_)))
+        {
             queue.extend((!unreachable_leader).then_some(follower));
             unreachable_leader = true;
         }
         match reply {
             JoinReply::Joined => return JoinRoundOutcome::Joined,
-            JoinReply::Redirect { id, address: leader_address } => {
+            JoinReply::Redirect {
+                id,
+                address: leader_address,
+            } => {
                 last = format!("{peer} redirected to leader {id}");
                 // Each response adds at most one peer, and the number of requests is limited, so the round
                 // ends.
@@ -197,13 +228,21 @@ async fn try_all_peers(
 async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> JoinRoundOutcome {
     let version = member.options.version.clone();
     let level = member.tuning.level;
-    let joining = JoiningMember { agent: member.me(), node: member.raft_node(), version, level };
+    let joining = JoiningMember {
+        agent: member.me(),
+        node: member.raft_node(),
+        version,
+        level,
+    };
     match membership::add_member(member, &joining, deadline).await {
         Ok(Ok(_)) => JoinRoundOutcome::Joined,
-        Ok(Err(rejection)) => {
-            JoinRoundOutcome::Failed(JoinError::Rejected { peer: member.me(), reason: rejection.to_string() })
+        Ok(Err(rejection)) => JoinRoundOutcome::Failed(JoinError::Rejected {
+            peer: member.me(),
+            reason: rejection.to_string(),
+        }),
+        Err(LeaderError::NotLeader { .. }) => {
+            JoinRoundOutcome::Retry("the leader changed".to_owned())
         }
-        Err(LeaderError::NotLeader { .. }) => JoinRoundOutcome::Retry("the leader changed".to_owned()),
         Err(LeaderError::Unreachable(error) | LeaderError::Failed(error)) => {
             JoinRoundOutcome::Retry(error.to_string())
         }
@@ -211,19 +250,29 @@ async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> Joi
 }
 
 /// Returns the peers to contact: the known leader, then `peers`, then the other members in the log.
-fn peers_to_contact(member: &LocalMember, peers: &[(AgentId, String)]) -> VecDeque<(AgentId, String)> {
+fn peers_to_contact(
+    member: &LocalMember,
+    peers: &[(AgentId, String)],
+) -> VecDeque<(AgentId, String)> {
     let leader = match member.status() {
         RaftStatus::Follower(leader) => Some(leader),
         _ => None,
     };
-    let mut all: VecDeque<(AgentId, String)> =
-        peers.iter().filter(|(peer, _)| *peer != member.me()).cloned().collect();
+    let mut all: VecDeque<(AgentId, String)> = peers
+        .iter()
+        .filter(|(peer, _)| *peer != member.me())
+        .cloned()
+        .collect();
     for (peer, node) in member.membership().nodes {
         let candidate = (peer, node.address);
         if peer == member.me() || all.contains(&candidate) {
             continue;
         }
-        if Some(peer) == leader { all.push_front(candidate) } else { all.push_back(candidate) }
+        if Some(peer) == leader {
+            all.push_front(candidate)
+        } else {
+            all.push_back(candidate)
+        }
     }
     all
 }
@@ -248,7 +297,11 @@ async fn send_join_request(
     }
     // A member that was superseded must not join the old epoch again through a peer that is still in it.
     let own = member.log.identity();
-    let epoch = if own.epoch == 0 { member.trust.confirmed_epoch().unwrap_or(0) } else { own.epoch };
+    let epoch = if own.epoch == 0 {
+        member.trust.confirmed_epoch().unwrap_or(0)
+    } else {
+        own.epoch
+    };
     let mut request = Request::new(JoinRequest {
         envelope: member.pool.envelope(peer, LogIdentity { epoch, ..own }, 0),
         process_id: member.context.process_id,
@@ -258,16 +311,30 @@ async fn send_join_request(
         feature_level: member.tuning.level.number(),
         forward,
         forwarded_for: None,
-        certificate: if forward { member.pool.dialer().certificate() } else { Default::default() },
+        certificate: if forward {
+            member.pool.dialer().certificate()
+        } else {
+            Default::default()
+        },
     });
     request.set_timeout(JOIN_REQUEST_TIMEOUT);
     let mut client = member.pool.unpooled_client(peer, address);
-    let response =
-        timeout_at(deadline.min(Instant::now() + JOIN_REQUEST_TIMEOUT), client.join(request)).await;
+    let response = timeout_at(
+        deadline.min(Instant::now() + JOIN_REQUEST_TIMEOUT),
+        client.join(request),
+    )
+    .await;
     let response = match response {
         Ok(Ok(response)) => response.into_inner(),
-        Ok(Err(status)) if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) => {
-            member.trust.record_epoch_from_rejection(peer, &status, epoch);
+        Ok(Err(status))
+            if matches!(
+                status.code(),
+                Code::PermissionDenied | Code::InvalidArgument
+            ) =>
+        {
+            member
+                .trust
+                .record_epoch_from_rejection(peer, &status, epoch);
             return JoinReply::Rejected(status.message().to_owned());
         }
         Ok(Err(status)) => return JoinReply::Unavailable(status.message().to_owned()),
@@ -281,7 +348,10 @@ async fn send_join_request(
         Some(Outcome::Joined(_)) => JoinReply::Joined,
         Some(Outcome::NotLeader(hint)) => match hint.leader {
             Some(leader) => match leader.id.parse() {
-                Ok(id) => JoinReply::Redirect { id, address: leader.address },
+                Ok(id) => JoinReply::Redirect {
+                    id,
+                    address: leader.address,
+                },
                 Err(_) => JoinReply::Unavailable(format!("invalid leader ID `{}`", leader.id)),
             },
             None => JoinReply::Unavailable("no known leader".to_owned()),

@@ -113,10 +113,16 @@ impl Survivor {
     }
 
     /// Pings all other voters concurrently, except revoked ones, and returns those that respond in time.
-    pub async fn responding_voters(&self, dialer: &dyn PeerDialer, ping_timeout: Duration) -> Vec<AgentId> {
+    pub async fn responding_voters(
+        &self,
+        dialer: &dyn PeerDialer,
+        ping_timeout: Duration,
+    ) -> Vec<AgentId> {
         let RecoveryPlan { group, me, .. } = self.plan;
         let is_candidate = |member: &&RecoveryMember| {
-            member.voter && member.agent != me && !self.log.stored.trust.revoked.contains(member.agent)
+            member.voter
+                && member.agent != me
+                && !self.log.stored.trust.revoked.contains(member.agent)
         };
         let others = self.plan.members.iter().filter(is_candidate);
         let pings = others.map(|other| async move {
@@ -129,7 +135,10 @@ impl Survivor {
                 from_log_id: self.log.stored.identity.log_id,
                 to_log_id: self.nodes.get(&other.agent).map_or(0, |node| node.log_id),
             };
-            let ping = client.ping(Request::new(v1::PingRequest { envelope: Some(envelope), leader: None }));
+            let ping = client.ping(Request::new(v1::PingRequest {
+                envelope: Some(envelope),
+                leader: None,
+            }));
             matches!(timeout(ping_timeout, ping).await, Ok(Ok(_))).then_some(other.agent)
         });
         join_all(pings).await.into_iter().flatten().collect()
@@ -137,11 +146,17 @@ impl Survivor {
 
     /// Makes this member the only voter. Does nothing if it already is.
     pub fn recover(self) -> Result<RecoveryPlan, OpenLogError> {
-        let Self { log, mut nodes, plan } = self;
+        let Self {
+            log,
+            mut nodes,
+            plan,
+        } = self;
         if !plan.alone {
             // The agent announces its current address when it starts.
-            let node =
-                RaftNode { log_id: log.stored.identity.log_id, ..nodes.remove(&plan.me).unwrap_or_default() };
+            let node = RaftNode {
+                log_id: log.stored.identity.log_id,
+                ..nodes.remove(&plan.me).unwrap_or_default()
+            };
             let fallback = log.stored.fallback.clone();
             let trust = log.stored.trust.clone();
             continue_alone(log, plan.next_epoch, (plan.me, node), fallback, &trust)?;
@@ -161,11 +176,19 @@ pub(crate) fn continue_alone(
 ) -> Result<(), OpenLogError> {
     let (state, mut membership) = final_state(me, &log.stored, fallback);
     for (agent, record) in &state.members {
-        let node = RaftNode { address: record.peer_address.clone(), name: record.name.clone(), log_id: 0 };
+        let node = RaftNode {
+            address: record.peer_address.clone(),
+            name: record.name.clone(),
+            log_id: 0,
+        };
         membership.nodes.entry(*agent).or_insert(node);
     }
     membership.nodes.insert(me, node);
-    let nodes = membership.nodes.into_iter().map(|(agent, node)| (agent.number(), node)).collect();
+    let nodes = membership
+        .nodes
+        .into_iter()
+        .map(|(agent, node)| (agent.number(), node))
+        .collect();
     log.start_epoch(epoch, &state, nodes, trust)
 }
 
@@ -177,7 +200,9 @@ fn final_state(
 ) -> (Arc<GroupState>, RaftMembership) {
     let replayed = stored.replay(u64::MAX);
     let has_caught_up = replayed.has_caught_up(me, stored.identity.log_id, stored.resync_term);
-    let AppliedState { state, membership, .. } = replayed;
+    let AppliedState {
+        state, membership, ..
+    } = replayed;
     match fallback.filter(|_| !has_caught_up) {
         Some(fallback) => (fallback, RaftMembership::default()),
         None => (state, RaftMembership::from_stored(&membership)),
@@ -193,13 +218,22 @@ fn plan_recovery(
 ) -> (RecoveryPlan, BTreeMap<AgentId, RaftNode>) {
     let (state, membership) = final_state(me, stored, stored.fallback.clone());
     let voters = &membership.voters;
-    let all_agents: BTreeSet<AgentId> =
-        membership.nodes.keys().chain(state.members.keys()).chain([&me]).copied().collect();
+    let all_agents: BTreeSet<AgentId> = membership
+        .nodes
+        .keys()
+        .chain(state.members.keys())
+        .chain([&me])
+        .copied()
+        .collect();
     let members = all_agents.into_iter().map(|agent| {
         let node = membership.nodes.get(&agent);
         let record = state.members.get(&agent);
-        let name = record.map(|record| &record.name).or(node.map(|node| &node.name));
-        let address = node.map(|node| &node.address).or(record.map(|record| &record.peer_address));
+        let name = record
+            .map(|record| &record.name)
+            .or(node.map(|node| &node.name));
+        let address = node
+            .map(|node| &node.address)
+            .or(record.map(|record| &record.peer_address));
         RecoveryMember {
             agent,
             name: name.cloned().unwrap_or_default(),
@@ -207,7 +241,8 @@ fn plan_recovery(
             voter: voters.contains(&agent),
         }
     });
-    let superseded_by = Some(stored.trust.announced_epoch()).filter(|later| *later > stored.identity.epoch);
+    let superseded_by =
+        Some(stored.trust.announced_epoch()).filter(|later| *later > stored.identity.epoch);
     let plan = RecoveryPlan {
         group,
         me,

@@ -20,16 +20,30 @@ pub type PeerDemands = BTreeMap<AgentId, (Instant, DemandReport)>;
 /// Sends `report` to all other members in the background.
 pub(crate) fn broadcast(member: &LocalMember, report: &DemandReport) {
     let to_proto = |(key, demand): (&LimitKey, &Demand)| v1::BandwidthDemand {
-        resource: key.resource.as_ref().map(ToString::to_string).unwrap_or_default(),
+        resource: key
+            .resource
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         inbound: key.direction == TrafficDirection::Inbound,
         bytes_per_second: demand.rate,
         waiting_sessions: demand.sessions,
     };
     let demands: Vec<_> = report.iter().map(to_proto).collect();
-    for (peer, node) in member.membership().nodes.into_iter().filter(|(peer, _)| *peer != member.me()) {
+    for (peer, node) in member
+        .membership()
+        .nodes
+        .into_iter()
+        .filter(|(peer, _)| *peer != member.me())
+    {
         let mut client = member.pool.client(peer, &node.address);
-        let envelope = member.pool.envelope(peer, member.log.identity(), node.log_id);
-        let request = v1::ReportBandwidthRequest { envelope, demands: demands.clone() };
+        let envelope = member
+            .pool
+            .envelope(peer, member.log.identity(), node.log_id);
+        let request = v1::ReportBandwidthRequest {
+            envelope,
+            demands: demands.clone(),
+        };
         tokio::spawn(async move {
             let error = match timeout(REPORT_TIMEOUT, client.report_bandwidth(request)).await {
                 Ok(Ok(_)) => return,
@@ -48,11 +62,25 @@ pub(crate) fn record(member: &LocalMember, peer: AgentId, demands: &[v1::Bandwid
         let resource = Some(&demand.resource).filter(|name| !name.is_empty());
         let key = LimitKey {
             resource: resource.map(|name| name.parse()).transpose().ok()?,
-            direction: if demand.inbound { TrafficDirection::Inbound } else { TrafficDirection::Outbound },
+            direction: if demand.inbound {
+                TrafficDirection::Inbound
+            } else {
+                TrafficDirection::Outbound
+            },
         };
-        Some((key, Demand { rate: demand.bytes_per_second, sessions: demand.waiting_sessions }))
+        Some((
+            key,
+            Demand {
+                rate: demand.bytes_per_second,
+                sessions: demand.waiting_sessions,
+            },
+        ))
     };
-    let report = demands.iter().take(2 * (MAX_RESOURCES + 1)).filter_map(from_proto).collect();
+    let report = demands
+        .iter()
+        .take(2 * (MAX_RESOURCES + 1))
+        .filter_map(from_proto)
+        .collect();
     let members = member.membership().nodes;
     member.context.peer_demands.send_modify(|all| {
         all.insert(peer, (Instant::now(), report));

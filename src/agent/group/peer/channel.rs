@@ -63,8 +63,13 @@ impl fmt::Debug for PeerChannel {
     }
 }
 
-async fn send_on_channel(mut channel: Channel, request: Request<Body>) -> Result<Response<Body>, Status> {
-    poll_fn(|cx| channel.poll_ready(cx)).await.map_err(transport_status)?;
+async fn send_on_channel(
+    mut channel: Channel,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    poll_fn(|cx| channel.poll_ready(cx))
+        .await
+        .map_err(transport_status)?;
     channel.call(request).await.map_err(transport_status)
 }
 

@@ -34,7 +34,12 @@ pub(crate) struct FailureDetector {
 
 impl FailureDetector {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { health: HealthState::Up, silent_since: now, misses: 0, responses: 0 }
+        Self {
+            health: HealthState::Up,
+            silent_since: now,
+            misses: 0,
+            responses: 0,
+        }
     }
 
     pub(crate) fn health(&self) -> HealthState {
@@ -55,7 +60,11 @@ impl FailureDetector {
         self.misses = self.misses.saturating_add(1);
         if self.misses >= MISSES_TO_SUSPECT {
             let silent = now.duration_since(self.silent_since);
-            let observed = if silent >= DOWN_TIMEOUT { HealthState::Down } else { HealthState::Suspect };
+            let observed = if silent >= DOWN_TIMEOUT {
+                HealthState::Down
+            } else {
+                HealthState::Suspect
+            };
             self.health = self.health.max(observed);
         }
     }
@@ -77,9 +86,10 @@ pub(crate) fn combine_with_peer_reports(
         (HealthState::Up, _) => (HealthState::Up, "responding to peers"),
         (HealthState::Suspect, _) => (HealthState::Suspect, "not responding to the leader"),
         (HealthState::Down, 0) => (HealthState::Down, "unreachable from all peers"),
-        (HealthState::Down, _) => {
-            (HealthState::Suspect, "unreachable from the leader, but reachable from another peer")
-        }
+        (HealthState::Down, _) => (
+            HealthState::Suspect,
+            "unreachable from the leader, but reachable from another peer",
+        ),
     }
 }
 
@@ -131,9 +141,18 @@ mod tests {
 
     #[test]
     fn peer_reachable_by_others_is_only_suspect() {
-        assert_eq!(combine_with_peer_reports(HealthState::Down, 0).0, HealthState::Down);
-        assert_eq!(combine_with_peer_reports(HealthState::Down, 1).0, HealthState::Suspect);
-        assert_eq!(combine_with_peer_reports(HealthState::Up, 0).0, HealthState::Up);
+        assert_eq!(
+            combine_with_peer_reports(HealthState::Down, 0).0,
+            HealthState::Down
+        );
+        assert_eq!(
+            combine_with_peer_reports(HealthState::Down, 1).0,
+            HealthState::Suspect
+        );
+        assert_eq!(
+            combine_with_peer_reports(HealthState::Up, 0).0,
+            HealthState::Up
+        );
     }
 
     #[test]

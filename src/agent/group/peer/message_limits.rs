@@ -47,11 +47,17 @@ impl SizeLimitedPeerService {
 
 /// Returns the caller's size limit in bytes, or `None` if the caller may send snapshots.
 fn size_limit(member: &LocalMember, caller: Option<&PeerCaller>) -> Option<usize> {
-    let Some(PeerCaller { agent, .. }) = caller else { return Some(MAX_NON_MEMBER_BYTES) };
+    let Some(PeerCaller { agent, .. }) = caller else {
+        return Some(MAX_NON_MEMBER_BYTES);
+    };
     if may_act_as_leader(member, *agent) {
         return None;
     }
-    Some(if member.membership().nodes.contains_key(agent) { MAX_LEARNER_BYTES } else { MAX_NON_MEMBER_BYTES })
+    Some(if member.membership().nodes.contains_key(agent) {
+        MAX_LEARNER_BYTES
+    } else {
+        MAX_NON_MEMBER_BYTES
+    })
 }
 
 impl NamedService for SizeLimitedPeerService {

@@ -37,10 +37,16 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             continue;
         }
         let nodes = member.membership().nodes;
-        let others = nodes.keys().copied().filter(|peer| *peer != member.me()).collect();
+        let others = nodes
+            .keys()
+            .copied()
+            .filter(|peer| *peer != member.me())
+            .collect();
         // Each peer has at most one ping in flight, so the group's size bounds the number of tasks.
         for peer in member.peers.claim_peers_to_ping(&others, Instant::now()) {
-            let Some(node) = nodes.get(&peer).cloned() else { continue };
+            let Some(node) = nodes.get(&peer).cloned() else {
+                continue;
+            };
             let member = member.clone();
             pings.spawn(async move {
                 let request = ping_peer(&member, peer, &node, PING_TIMEOUT);
@@ -48,7 +54,11 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 let now = Instant::now();
                 match response {
                     Some(response) => {
-                        member.peers.record_ping_response(peer, PeerReport::from_response(&response), now);
+                        member.peers.record_ping_response(
+                            peer,
+                            PeerReport::from_response(&response),
+                            now,
+                        );
                     }
                     None => member.peers.record_missed_ping(peer, now),
                 }
@@ -64,7 +74,12 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
 /// The members of a later epoch contact only the agents that they list, and a member with quorum contacts only
 /// its own peers. Two logs without a common member would otherwise never learn of each other.
 pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
-    while member.stop.run_until_cancelled(sleep(EPOCH_PROBE_INTERVAL)).await.is_some() {
+    while member
+        .stop
+        .run_until_cancelled(sleep(EPOCH_PROBE_INTERVAL))
+        .await
+        .is_some()
+    {
         let own = member.log.identity();
         if !member.trust.is_epoch_outdated(own.epoch) {
             continue;
@@ -77,10 +92,15 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
                 && member.trust.is_voter_per_gateway(*peer) == Some(true)
         });
         for (peer, address) in voters {
-            let request = v1::PingRequest { envelope: member.pool.envelope(peer, own, 0), leader: None };
+            let request = v1::PingRequest {
+                envelope: member.pool.envelope(peer, own, 0),
+                leader: None,
+            };
             let mut client = member.pool.unpooled_client(peer, &address);
             if let Ok(Err(status)) = timeout(EPOCH_PROBE_TIMEOUT, client.ping(request)).await {
-                member.trust.record_epoch_from_rejection(peer, &status, own.epoch);
+                member
+                    .trust
+                    .record_epoch_from_rejection(peer, &status, own.epoch);
             }
         }
     }
@@ -90,7 +110,9 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
 pub(crate) async fn find_serving_peers(member: &LocalMember) -> BTreeSet<AgentId> {
     let mut nodes = member.membership().nodes;
     nodes.remove(&member.me());
-    let pings = nodes.iter().map(|(peer, node)| ping_peer(member, *peer, node, PING_TIMEOUT));
+    let pings = nodes
+        .iter()
+        .map(|(peer, node)| ping_peer(member, *peer, node, PING_TIMEOUT));
     let responses = join_all(pings).await;
     let mut serving = BTreeSet::new();
     for (peer, response) in nodes.keys().zip(responses) {
@@ -107,26 +129,46 @@ fn leader_progress(member: &LocalMember, peer: AgentId) -> Option<v1::LeaderProg
         return None;
     }
     let recipient_applied = member.peers.applied_by(peer);
-    let AppliedDigest { index: applied, digest: request_digest } = applied_digest(member);
+    let AppliedDigest {
+        index: applied,
+        digest: request_digest,
+    } = applied_digest(member);
     let term = member.log.term();
     let last_index = member.log.last_log_id()?.index;
-    Some(v1::LeaderProgress { term, last_index, applied, request_digest, recipient_applied })
+    Some(v1::LeaderProgress {
+        term,
+        last_index,
+        applied,
+        request_digest,
+        recipient_applied,
+    })
 }
 
 /// If `peer` is this member's leader, checks that their logs agree.
 ///
 /// The leader sends its progress unasked, because a follower may be unable to call it: the log of a follower
 /// of a leader's clone has the clone's address.
-pub(crate) async fn check_leader_log(member: &LocalMember, peer: AgentId, progress: v1::LeaderProgress) {
+pub(crate) async fn check_leader_log(
+    member: &LocalMember,
+    peer: AgentId,
+    progress: v1::LeaderProgress,
+) {
     if member.status() != RaftStatus::Follower(peer) || progress.term != member.log.term() {
         return;
     }
     let own = applied_digest(member);
     // This member may have replaced its log since its previous response.
     let committed = progress.recipient_applied.min(own.index);
-    let leader = AppliedDigest { index: progress.applied, digest: progress.request_digest };
-    let is_in_leaders_term =
-        || member.log.last_log_id().is_some_and(|last| last.leader_id.term >= progress.term);
+    let leader = AppliedDigest {
+        index: progress.applied,
+        digest: progress.request_digest,
+    };
+    let is_in_leaders_term = || {
+        member
+            .log
+            .last_log_id()
+            .is_some_and(|last| last.leader_id.term >= progress.term)
+    };
     match compare_with_leader(own, committed, leader, progress.last_index) {
         LeaderLog::Consistent => {}
         // Only a log that is as recent as the leader's, and longer, can win an election.
@@ -143,7 +185,10 @@ pub(crate) async fn check_leader_log(member: &LocalMember, peer: AgentId, progre
 
 fn applied_digest(member: &LocalMember) -> AppliedDigest {
     let current = member.applied_state.borrow();
-    AppliedDigest { index: current.applied.map_or(0, |id| id.index), digest: current.state.request_digest() }
+    AppliedDigest {
+        index: current.applied.map_or(0, |id| id.index),
+        digest: current.state.request_digest(),
+    }
 }
 
 /// Pings one peer. Returns `None` if the peer is revoked, or if the RPC fails or times out.
@@ -157,15 +202,24 @@ pub(crate) async fn ping_peer(
         return None;
     }
     let mut client = member.pool.client(peer, &node.address);
-    let envelope = member.pool.envelope(peer, member.log.identity(), node.log_id);
-    let mut request = Request::new(v1::PingRequest { envelope, leader: leader_progress(member, peer) });
+    let envelope = member
+        .pool
+        .envelope(peer, member.log.identity(), node.log_id);
+    let mut request = Request::new(v1::PingRequest {
+        envelope,
+        leader: leader_progress(member, peer),
+    });
     request.set_timeout(ping_timeout);
     let response = timeout(ping_timeout, client.ping(request)).await;
-    member.pool.record_rpc_result(peer, matches!(response, Ok(Ok(_))));
+    member
+        .pool
+        .record_rpc_result(peer, matches!(response, Ok(Ok(_))));
     match response {
         Ok(Ok(response)) => Some(response.into_inner()),
         Ok(Err(status)) => {
-            member.trust.record_epoch_from_rejection(peer, &status, member.log.identity().epoch);
+            member
+                .trust
+                .record_epoch_from_rejection(peer, &status, member.log.identity().epoch);
             if is_connection_refused(&status) {
                 member.peers.record_connection_refused(peer);
             }

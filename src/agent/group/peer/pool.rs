@@ -55,7 +55,12 @@ struct PooledPeer {
 
 impl PeerPool {
     pub(crate) fn new(group: GroupId, me: AgentId, dialer: Arc<dyn PeerDialer>) -> Self {
-        Self { group, me, dialer, peers: Mutex::default() }
+        Self {
+            group,
+            me,
+            dialer,
+            peers: Mutex::default(),
+        }
     }
 
     /// Builds the header that identifies an RPC's sender and recipient. `own` identifies this member's Raft
@@ -82,10 +87,18 @@ impl PeerPool {
             }
             pooled.channel = None;
         }
-        let address =
-            pooled.announced_address.as_deref().filter(|_| !pooled.prefers_listed).unwrap_or(address);
-        let channel = pooled.channel.get_or_insert_with(|| self.dialer.channel(peer, address));
-        client_with_limits(self.dialer.with_fallback(peer, address, channel.clone().into()))
+        let address = pooled
+            .announced_address
+            .as_deref()
+            .filter(|_| !pooled.prefers_listed)
+            .unwrap_or(address);
+        let channel = pooled
+            .channel
+            .get_or_insert_with(|| self.dialer.channel(peer, address));
+        client_with_limits(
+            self.dialer
+                .with_fallback(peer, address, channel.clone().into()),
+        )
     }
 
     /// Returns a client outside the pool, for an address that has not been verified.
@@ -99,7 +112,11 @@ impl PeerPool {
 
     /// Returns the time that the gateway's relay adds to timeouts for the slowest of `peers`.
     pub(crate) fn relay_delay(&self, peers: impl IntoIterator<Item = AgentId>) -> Duration {
-        peers.into_iter().map(|peer| self.dialer.relay_delay(peer)).max().unwrap_or_default()
+        peers
+            .into_iter()
+            .map(|peer| self.dialer.relay_delay(peer))
+            .max()
+            .unwrap_or_default()
     }
 
     pub(crate) fn dialer(&self) -> &dyn PeerDialer {
@@ -110,7 +127,10 @@ impl PeerPool {
     pub(crate) fn update_address(&self, peer: AgentId, address: &str) {
         let mut peers = self.peers.lock();
         let pooled = peers.entry(peer).or_default();
-        let announced = pooled.announced_address.as_deref().filter(|_| !pooled.prefers_listed);
+        let announced = pooled
+            .announced_address
+            .as_deref()
+            .filter(|_| !pooled.prefers_listed);
         if announced.or(pooled.listed_address.as_deref()) != Some(address) {
             tracing::info!(%peer, address, "peer address changed");
             pooled.announced_address = Some(address.to_owned());
@@ -124,8 +144,15 @@ impl PeerPool {
     /// the relay's delay.
     pub(crate) fn append_timeout(&self, peer: AgentId) -> Duration {
         let peers = self.peers.lock();
-        let Some(pooled) = peers.get(&peer) else { return Duration::ZERO };
-        (pooled.latency.estimate(Instant::now()).max(pooled.timed_out_after) * 2).min(MAX_APPEND_TIMEOUT)
+        let Some(pooled) = peers.get(&peer) else {
+            return Duration::ZERO;
+        };
+        (pooled
+            .latency
+            .estimate(Instant::now())
+            .max(pooled.timed_out_after)
+            * 2)
+        .min(MAX_APPEND_TIMEOUT)
             + self.dialer.relay_delay(peer)
     }
 
@@ -141,13 +168,19 @@ impl PeerPool {
 
     /// Returns how long the peer takes to acknowledge entries, or zero if none were sent recently.
     pub(crate) fn write_latency(&self, peer: AgentId) -> Duration {
-        self.peers.lock().get(&peer).map(|pooled| pooled.latency.estimate(Instant::now())).unwrap_or_default()
+        self.peers
+            .lock()
+            .get(&peer)
+            .map(|pooled| pooled.latency.estimate(Instant::now()))
+            .unwrap_or_default()
     }
 
     /// Records whether an RPC succeeded, and drops the channel after repeated failures.
     pub(crate) fn record_rpc_result(&self, peer: AgentId, reached: bool) {
         let mut peers = self.peers.lock();
-        let Some(pooled) = peers.get_mut(&peer) else { return };
+        let Some(pooled) = peers.get_mut(&peer) else {
+            return;
+        };
         pooled.failures = if reached { 0 } else { pooled.failures + 1 };
         if pooled.failures >= MAX_CONSECUTIVE_FAILURES {
             tracing::debug!(%peer, "reconnecting to peer");
@@ -189,7 +222,11 @@ mod tests {
     #[tokio::test]
     async fn channel_is_reused_until_failures_or_address_change() {
         let dialer = Arc::new(CountingDialer::default());
-        let pool = PeerPool::new(GroupId::from_random(1), AgentId::from_random(1), Arc::new(dialer.clone()));
+        let pool = PeerPool::new(
+            GroupId::from_random(1),
+            AgentId::from_random(1),
+            Arc::new(dialer.clone()),
+        );
         let peer = AgentId::from_random(2);
         for _ in 0..3 {
             pool.client(peer, "a:1");
@@ -199,7 +236,11 @@ mod tests {
         pool.record_rpc_result(peer, true);
         pool.record_rpc_result(peer, false);
         pool.client(peer, "a:1");
-        assert_eq!(dialer.count.load(Ordering::Relaxed), 1, "only consecutive failures count");
+        assert_eq!(
+            dialer.count.load(Ordering::Relaxed),
+            1,
+            "only consecutive failures count"
+        );
         pool.record_rpc_result(peer, false);
         pool.client(peer, "a:1");
         assert_eq!(dialer.count.load(Ordering::Relaxed), 2);

@@ -99,18 +99,33 @@ impl PeerService {
         let caller = check_envelope(caller, envelope, &member.options.group.to_string(), me)
             .inspect_err(|_| count_rejection("misaddressed"))?;
         if member.trust.is_revoked(caller) {
-            let message =
-                format!("agent {caller} was revoked; clear its data directory and enroll it as a new agent");
+            let message = format!(
+                "agent {caller} was revoked; clear its data directory and enroll it as a new agent"
+            );
             return Err(reject_and_count("revoked", message));
         }
-        let v1::Envelope { epoch, from_log_id, to_log_id: to_log, .. } =
-            envelope.cloned().unwrap_or_default();
-        let from = LogIdentity { epoch, log_id: from_log_id };
-        let rpc = IncomingRpc { caller, from, to_log, is_join };
+        let v1::Envelope {
+            epoch,
+            from_log_id,
+            to_log_id: to_log,
+            ..
+        } = envelope.cloned().unwrap_or_default();
+        let from = LogIdentity {
+            epoch,
+            log_id: from_log_id,
+        };
+        let rpc = IncomingRpc {
+            caller,
+            from,
+            to_log,
+            is_join,
+        };
         let checked = rpc_epoch_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
         if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
             let is_member = member.membership().nodes.contains_key(&caller);
-            member.trust.record_epoch_claim(caller, *epoch, *group, is_member);
+            member
+                .trust
+                .record_epoch_claim(caller, *epoch, *group, is_member);
         }
         checked.map(|()| caller).map_err(|fenced| {
             count_rejection(fenced.reason());
@@ -121,7 +136,11 @@ impl PeerService {
     /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no Raft log yet.
     async fn adopt_epoch(&self, envelope: Option<&v1::Envelope>) -> Result<(), Status> {
         let epoch = envelope.map_or(0, |envelope| envelope.epoch);
-        self.member.log.adopt_epoch(epoch).await.map_err(|error| Status::unavailable(error.to_string()))
+        self.member
+            .log
+            .adopt_epoch(epoch)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Rejects callers that are not members of the group.
@@ -132,7 +151,10 @@ impl PeerService {
         {
             return Ok(());
         }
-        Err(reject_and_count("not_a_member", format!("agent {caller} is not a member of this group")))
+        Err(reject_and_count(
+            "not_a_member",
+            format!("agent {caller} is not a member of this group"),
+        ))
     }
 
     /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the log.
@@ -141,7 +163,10 @@ impl PeerService {
         if authorize_raft_rpc::may_act_as_leader(&self.member, caller) {
             return Ok(());
         }
-        Err(reject_and_count("not_a_voter", format!("agent {caller} is not a known voter in this group")))
+        Err(reject_and_count(
+            "not_a_voter",
+            format!("agent {caller} is not a known voter in this group"),
+        ))
     }
 
     /// Rejects a vote with an implausible term, or one that names a candidate other than the caller.
@@ -155,8 +180,9 @@ impl PeerService {
         if term_check::is_plausible_term(claimed, own) {
             return Ok(());
         }
-        let message =
-            format!("agent {caller} claims an implausible term ({claimed}); the current term is {own}");
+        let message = format!(
+            "agent {caller} claims an implausible term ({claimed}); the current term is {own}"
+        );
         Err(reject_and_count("term", message))
     }
 
@@ -167,10 +193,14 @@ impl PeerService {
         entries: impl IntoIterator<Item = LogId>,
     ) -> Result<(), Status> {
         if self.member.log.has_diverged_from(vote, entries) {
-            self.member.diverged_in_term.get_or_init(|| term_check::vote_term(vote));
+            self.member
+                .diverged_in_term
+                .get_or_init(|| term_check::vote_term(vote));
         }
         match self.member.diverged_in_term.get() {
-            Some(_) => Err(Status::unavailable("this agent's Raft log has diverged and is being replaced")),
+            Some(_) => Err(Status::unavailable(
+                "this agent's Raft log has diverged and is being replaced",
+            )),
             None => Ok(()),
         }
     }
@@ -181,9 +211,13 @@ impl PeerService {
         let LocalMember { log, trust, .. } = &*self.member;
         let term = |last: Option<LogId>| last.map_or(0, |last| last.leader_id.term);
         if term(log.last_log_id()).max(term(last)) < log.resync_term()
-            || trust.lacks_committed_entries(log.identity().epoch, last.map_or(0, |last| last.index))
+            || trust
+                .lacks_committed_entries(log.identity().epoch, last.map_or(0, |last| last.index))
         {
-            return Err(reject_and_count("log_behind", format!("agent {caller} may lack committed entries")));
+            return Err(reject_and_count(
+                "log_behind",
+                format!("agent {caller} may lack committed entries"),
+            ));
         }
         Ok(())
     }
@@ -200,7 +234,9 @@ impl PeerService {
         let incumbent = ping_peer(&self.member, caller, &any_log, INCUMBENT_TIMEOUT).await;
         if incumbent.is_some_and(|incumbent| incumbent.process_id != process_id) {
             count_rejection("duplicate_process");
-            return Err(Status::unavailable(format!("another process is running as agent {caller}")));
+            return Err(Status::unavailable(format!(
+                "another process is running as agent {caller}"
+            )));
         }
         Ok(())
     }
@@ -247,7 +283,10 @@ impl PeerService {
         let message = decode_error_status(&error);
         // Only the leader can trigger this. Otherwise, any peer could stop this member with garbage.
         if error.is_data() && self.member.log.voted_for() == Some(caller) {
-            self.member.log.stop_on_newer_data(&format!("data from the leader {caller}"), error).await;
+            self.member
+                .log
+                .stop_on_newer_data(&format!("data from the leader {caller}"), error)
+                .await;
         }
         Err(message)
     }
@@ -267,44 +306,91 @@ impl PeerService {
         Err(Status::permission_denied(rejection.to_string()))
     }
 
-    fn parse_join_request(&self, request: v1::JoinRequest, agent: AgentId) -> Result<JoiningMember, Status> {
-        let v1::JoinRequest { envelope, name, peer_address, version, feature_level: level, .. } = request;
+    fn parse_join_request(
+        &self,
+        request: v1::JoinRequest,
+        agent: AgentId,
+    ) -> Result<JoiningMember, Status> {
+        let v1::JoinRequest {
+            envelope,
+            name,
+            peer_address,
+            version,
+            feature_level: level,
+            ..
+        } = request;
         let fits = |text: &str| text.len() <= MAX_JOIN_FIELD_BYTES;
-        let port =
-            peer_address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+        let port = peer_address
+            .rsplit_once(':')
+            .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         if !port.is_some_and(|(host, port)| !host.is_empty() && port != 0) {
             let message = format!("invalid peer address `{peer_address}`: expected HOST:PORT");
             return Err(Status::invalid_argument(message));
         }
         if !(fits(&name) && fits(&peer_address) && fits(&version)) {
-            return Err(Status::invalid_argument("the agent's name, address or version is too long"));
+            return Err(Status::invalid_argument(
+                "the agent's name, address or version is too long",
+            ));
         }
         let log_id = envelope.map_or(0, |envelope| envelope.from_log_id);
-        let node = RaftNode { address: peer_address, name, log_id };
-        Ok(JoiningMember { agent, node, version, level: FeatureLevel::capped_to_newest(level) })
+        let node = RaftNode {
+            address: peer_address,
+            name,
+            log_id,
+        };
+        Ok(JoiningMember {
+            agent,
+            node,
+            version,
+            level: FeatureLevel::capped_to_newest(level),
+        })
     }
 
     /// Passes a new agent's join request on to the leader. Reaching any member is enough to join, and the
     /// gateway's relay then connects the new member with the others.
-    async fn forward_join(&self, request: v1::JoinRequest) -> Result<Response<v1::JoinResponse>, Status> {
+    async fn forward_join(
+        &self,
+        request: v1::JoinRequest,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
         let member = &self.member;
-        let leader = live_leader(member).and_then(|id| Some((id, member.membership().nodes.remove(&id)?)));
-        let Some((leader, node)) = leader else { return Ok(Response::new(self.leader_hint())) };
-        let envelope = member.pool.envelope(leader, member.log.identity(), node.log_id);
-        let forwarded = v1::JoinRequest { envelope, forwarded_for: request.envelope, ..request };
+        let leader =
+            live_leader(member).and_then(|id| Some((id, member.membership().nodes.remove(&id)?)));
+        let Some((leader, node)) = leader else {
+            return Ok(Response::new(self.leader_hint()));
+        };
+        let envelope = member
+            .pool
+            .envelope(leader, member.log.identity(), node.log_id);
+        let forwarded = v1::JoinRequest {
+            envelope,
+            forwarded_for: request.envelope,
+            ..request
+        };
         let mut client = member.pool.client(leader, &node.address);
-        let response = timeout(membership::MEMBERSHIP_CHANGE_TIMEOUT, client.join(forwarded)).await;
+        let response = timeout(
+            membership::MEMBERSHIP_CHANGE_TIMEOUT,
+            client.join(forwarded),
+        )
+        .await;
         // The leader's errors are about this member, so they must not look like a rejection of the caller.
-        let failed =
-            |cause: &str| Status::unavailable(format!("failed to forward the request to {leader}: {cause}"));
-        let response =
-            response.map_err(|_| failed("timed out"))?.map_err(|status| failed(status.message()))?;
+        let failed = |cause: &str| {
+            Status::unavailable(format!(
+                "failed to forward the request to {leader}: {cause}"
+            ))
+        };
+        let response = response
+            .map_err(|_| failed("timed out"))?
+            .map_err(|status| failed(status.message()))?;
         Ok(Response::new(response.into_inner()))
     }
 
     /// Returns the agent for which `forwarder` sent a join request. Its `certificate` shows that it exists.
     /// It must not be a member yet, so that no member can change another's address or log ID.
-    fn check_forwarded_join(&self, forwarder: AgentId, certificate: &[u8]) -> Result<AgentId, Status> {
+    fn check_forwarded_join(
+        &self,
+        forwarder: AgentId,
+        certificate: &[u8],
+    ) -> Result<AgentId, Status> {
         self.require_voter(forwarder)?;
         let member = &self.member;
         let is_new = |joiner: &PeerCaller| {
@@ -312,9 +398,14 @@ impl PeerService {
                 && !member.trust.is_revoked(joiner.agent)
                 && !member.membership().nodes.contains_key(&joiner.agent)
         };
-        let joiner = member.pool.dialer().verify_certificate(certificate).filter(is_new);
+        let joiner = member
+            .pool
+            .dialer()
+            .verify_certificate(certificate)
+            .filter(is_new);
         joiner.map(|joiner| joiner.agent).ok_or_else(|| {
-            let message = "a forwarded join request needs the certificate of a new agent of this group";
+            let message =
+                "a forwarded join request needs the certificate of a new agent of this group";
             reject_and_count("misaddressed", message.to_owned())
         })
     }
@@ -323,24 +414,38 @@ impl PeerService {
         let membership = self.member.membership();
         let leader = live_leader(&self.member).and_then(|leader| {
             let node = membership.nodes.get(&leader)?;
-            Some(v1::PeerAddress { id: leader.to_string(), address: node.address.clone() })
+            Some(v1::PeerAddress {
+                id: leader.to_string(),
+                address: node.address.clone(),
+            })
         });
-        v1::JoinResponse { outcome: Some(v1::join_response::Outcome::NotLeader(v1::LeaderHint { leader })) }
+        v1::JoinResponse {
+            outcome: Some(v1::join_response::Outcome::NotLeader(v1::LeaderHint {
+                leader,
+            })),
+        }
     }
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    async fn append(&self, request: Request<v1::RaftMessage>) -> Result<Response<v1::RaftReply>, Status> {
+    async fn append(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_voter(caller)?;
-        self.adopt_epoch(request.get_ref().envelope.as_ref()).await?;
-        let rpc: AppendEntriesRequest<Types> =
-            self.decode_or_stop_raft(caller, &request.get_ref().payload).await?;
+        self.adopt_epoch(request.get_ref().envelope.as_ref())
+            .await?;
+        let rpc: AppendEntriesRequest<Types> = self
+            .decode_or_stop_raft(caller, &request.get_ref().payload)
+            .await?;
         self.check_vote_term_and_sender(caller, &rpc.vote)?;
         for entry in &rpc.entries {
-            if let EntryPayload::Normal(Proposal { command: GroupCommand::Install { update }, .. }) =
-                &entry.payload
+            if let EntryPayload::Normal(Proposal {
+                command: GroupCommand::Install { update },
+                ..
+            }) = &entry.payload
             {
                 self.check_signature(caller, &update.head)?;
             }
@@ -353,7 +458,9 @@ impl Peer for PeerService {
                 self.member.election_timer.record_heartbeat(Instant::now());
             }
         };
-        let response = self.await_with_heartbeat_ticks(self.member.raft.append_entries(rpc), on_tick).await?;
+        let response = self
+            .await_with_heartbeat_ticks(self.member.raft.append_entries(rpc), on_tick)
+            .await?;
         let response = response.map_err(raft_stopped_status)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.member.election_timer.record_heartbeat(Instant::now());
@@ -361,13 +468,18 @@ impl Peer for PeerService {
         raft_reply(&response)
     }
 
-    async fn vote(&self, request: Request<v1::RaftMessage>) -> Result<Response<v1::RaftReply>, Status> {
+    async fn vote(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_voter(caller)?;
         let rpc: VoteRequest<u64> = decode_json(&request.get_ref().payload)?;
         self.check_vote_term_and_sender(caller, &rpc.vote)?;
         self.check_candidate_log(caller, rpc.last_log_id)?;
-        let response = with_raft_timeout(self.member.raft.vote(rpc)).await?.map_err(raft_stopped_status)?;
+        let response = with_raft_timeout(self.member.raft.vote(rpc))
+            .await?
+            .map_err(raft_stopped_status)?;
         if response.vote_granted {
             self.member.election_timer.reset(Instant::now());
         }
@@ -379,8 +491,9 @@ impl Peer for PeerService {
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::RaftReply>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
-        let first =
-            next_chunk(&mut chunks).await?.ok_or_else(|| Status::invalid_argument("empty snapshot"))?;
+        let first = next_chunk(&mut chunks)
+            .await?
+            .ok_or_else(|| Status::invalid_argument("empty snapshot"))?;
         let caller = extensions.get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, first.envelope.as_ref(), false)?;
         self.require_voter(caller)?;
@@ -389,17 +502,26 @@ impl Peer for PeerService {
         self.check_vote_term_and_sender(caller, &head.vote)?;
         self.check_same_history(&head.vote, head.meta.last_log_id)?;
         let Ok(_permit) = self.member.snapshot_permits.try_acquire() else {
-            return Err(Status::resource_exhausted("another snapshot transfer is in progress"));
+            return Err(Status::resource_exhausted(
+                "another snapshot transfer is in progress",
+            ));
         };
         tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
         let data = receive_snapshot(first, &mut chunks).await?;
         // The state machine rejects a snapshot that cannot be decoded.
-        if let Some(head) = decode_state(&data).ok().and_then(|state| state.signed_config.head().cloned()) {
+        if let Some(head) = decode_state(&data)
+            .ok()
+            .and_then(|state| state.signed_config.head().cloned())
+        {
             self.check_signature(caller, &head)?;
         }
         self.member.election_timer.record_heartbeat(Instant::now());
-        let snapshot = RaftSnapshot { meta: head.meta, snapshot: Box::new(data) };
-        let response = with_raft_timeout(self.member.raft.install_full_snapshot(head.vote, snapshot)).await?;
+        let snapshot = RaftSnapshot {
+            meta: head.meta,
+            snapshot: Box::new(data),
+        };
+        let response =
+            with_raft_timeout(self.member.raft.install_full_snapshot(head.vote, snapshot)).await?;
         raft_reply(&response.map_err(raft_stopped_status)?)
     }
 
@@ -413,21 +535,29 @@ impl Peer for PeerService {
         if request.get_ref().proposal.len() > MAX_PROPOSAL_BYTES {
             return Err(Status::resource_exhausted("proposal is too large"));
         }
-        let wait = Duration::from_millis(request.get_ref().timeout_ms.into()).min(MAX_PROPOSAL_TIMEOUT);
+        let wait =
+            Duration::from_millis(request.get_ref().timeout_ms.into()).min(MAX_PROPOSAL_TIMEOUT);
         let deadline = Instant::now() + wait;
         let request: LeaderRequest = decode_json(&request.get_ref().proposal)?;
         let response = match self.member.proposal_permits.try_acquire() {
-            Ok(_permit) => route_to_leader::execute_as_leader(&self.member, &request, caller, deadline).await,
+            Ok(_permit) => {
+                route_to_leader::execute_as_leader(&self.member, &request, caller, deadline).await
+            }
             Err(_) => Err(LeaderError::Failed(ProposeError::Busy)),
         };
         let outcome = match response {
             Ok(response) => Outcome::Answer(encode_json(&response)?),
             Err(error) => Outcome::Failure((&error).into()),
         };
-        Ok(Response::new(v1::PeerProposalResponse { outcome: Some(outcome) }))
+        Ok(Response::new(v1::PeerProposalResponse {
+            outcome: Some(outcome),
+        }))
     }
 
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
         use v1::join_response::Outcome;
         let caller = request.extensions().get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
@@ -444,7 +574,9 @@ impl Peer for PeerService {
         let process_id = request.process_id;
         let joining = self.parse_join_request(request.clone(), caller)?;
         let rejection_response = |rejection: ProposalRejection| {
-            Ok(Response::new(v1::JoinResponse { outcome: Some(Outcome::Refused(rejection.to_string())) }))
+            Ok(Response::new(v1::JoinResponse {
+                outcome: Some(Outcome::Refused(rejection.to_string())),
+            }))
         };
         // Followers reject a removed agent too, since the leader would give the same answer.
         if self.member.state().departed.contains(&caller) {
@@ -453,7 +585,9 @@ impl Peer for PeerService {
         // This needs no quorum, because the caller may be the voter that the quorum is missing.
         if let Some(node) = self.member.membership().nodes.remove(&caller) {
             self.check_only_process(caller, node, process_id).await?;
-            self.member.pool.update_address(caller, &joining.node.address);
+            self.member
+                .pool
+                .update_address(caller, &joining.node.address);
         }
         if !self.member.is_leader() {
             return if request.forward {
@@ -467,16 +601,22 @@ impl Peer for PeerService {
             Ok(Err(rejection)) => return rejection_response(rejection),
             Ok(Ok(membership)) => {
                 let peers = membership.nodes.into_iter();
-                let peers =
-                    peers.map(|(id, node)| v1::PeerAddress { id: id.to_string(), address: node.address });
-                Outcome::Joined(v1::Joined { peers: peers.collect() })
+                let peers = peers.map(|(id, node)| v1::PeerAddress {
+                    id: id.to_string(),
+                    address: node.address,
+                });
+                Outcome::Joined(v1::Joined {
+                    peers: peers.collect(),
+                })
             }
             Err(LeaderError::NotLeader { .. } | LeaderError::Unreachable(_)) => {
                 return Ok(Response::new(self.leader_hint()));
             }
             Err(LeaderError::Failed(error)) => return Err(Status::unavailable(error.to_string())),
         };
-        Ok(Response::new(v1::JoinResponse { outcome: Some(outcome) }))
+        Ok(Response::new(v1::JoinResponse {
+            outcome: Some(outcome),
+        }))
     }
 
     async fn transfer_leadership(
@@ -486,8 +626,9 @@ impl Peer for PeerService {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_member(caller)?;
         let v1::TransferLeadershipRequest { to, term, .. } = request.into_inner();
-        let successor =
-            to.parse().map_err(|_| Status::invalid_argument(format!("invalid agent ID `{to}`")))?;
+        let successor = to
+            .parse()
+            .map_err(|_| Status::invalid_argument(format!("invalid agent ID `{to}`")))?;
         leader_transfer::handle_transfer_request(&self.member, caller, successor, term).await?;
         Ok(Response::new(v1::TransferLeadershipResponse {}))
     }
@@ -505,7 +646,10 @@ impl Peer for PeerService {
         Ok(Response::new(v1::ReportBandwidthResponse {}))
     }
 
-    async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
+    async fn ping(
+        &self,
+        request: Request<v1::PingRequest>,
+    ) -> Result<Response<v1::PingResponse>, Status> {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
         self.require_member(caller)?;
         let now = Instant::now();
@@ -514,14 +658,32 @@ impl Peer for PeerService {
             check_leader_log(&self.member, caller, progress).await;
         }
         let term = self.member.raft.metrics().borrow().current_term;
-        let last_log = self.member.log.last_log_id().map(|last| encode_json(&last)).transpose()?;
-        let applied = self.member.applied_state.borrow().applied.map_or(0, |id| id.index);
+        let last_log = self
+            .member
+            .log
+            .last_log_id()
+            .map(|last| encode_json(&last))
+            .transpose()?;
+        let applied = self
+            .member
+            .applied_state
+            .borrow()
+            .applied
+            .map_or(0, |id| id.index);
         Ok(Response::new(v1::PingResponse {
             term,
-            leader: live_leader(&self.member).map(|leader| leader.to_string()).unwrap_or_default(),
+            leader: live_leader(&self.member)
+                .map(|leader| leader.to_string())
+                .unwrap_or_default(),
             applied,
             process_id: self.member.context.process_id,
-            reachable_peers: self.member.peers.reachable_peers(now).iter().map(ToString::to_string).collect(),
+            reachable_peers: self
+                .member
+                .peers
+                .reachable_peers(now)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             last_log: last_log.unwrap_or_default(),
             shutting_down: self.member.context.shutting_down.load(Relaxed),
             disconnected: !self.member.context.has_tunnel.load(Relaxed),
@@ -550,15 +712,18 @@ fn check_envelope(
     group: &str,
     me: AgentId,
 ) -> Result<AgentId, Status> {
-    let caller =
-        caller.ok_or_else(|| Status::permission_denied("a verified client certificate is required"))?;
+    let caller = caller
+        .ok_or_else(|| Status::permission_denied("a verified client certificate is required"))?;
     if caller.group.to_string() != group {
         let message = format!("the certificate is for group {}, not {group}", caller.group);
         return Err(Status::permission_denied(message));
     }
     let envelope = envelope.ok_or_else(|| Status::invalid_argument("missing request envelope"))?;
     if envelope.group != group {
-        let message = format!("this agent belongs to group {group}, not {}", envelope.group);
+        let message = format!(
+            "this agent belongs to group {group}, not {}",
+            envelope.group
+        );
         return Err(Status::failed_precondition(message));
     }
     if envelope.from != caller.agent.to_string() {
@@ -569,13 +734,18 @@ fn check_envelope(
         return Err(Status::permission_denied(message));
     }
     if envelope.to != me.to_string() {
-        let message = format!("this agent is {me}, but the request is addressed to {}", envelope.to);
+        let message = format!(
+            "this agent is {me}, but the request is addressed to {}",
+            envelope.to
+        );
         return Err(Status::failed_precondition(message));
     }
     Ok(caller.agent)
 }
 
-async fn next_chunk(chunks: &mut Streaming<v1::SnapshotChunk>) -> Result<Option<v1::SnapshotChunk>, Status> {
+async fn next_chunk(
+    chunks: &mut Streaming<v1::SnapshotChunk>,
+) -> Result<Option<v1::SnapshotChunk>, Status> {
     let chunk = timeout(CHUNK_TIMEOUT, chunks.message()).await;
     chunk.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
 }
@@ -586,7 +756,9 @@ async fn receive_snapshot(
     chunks: &mut Streaming<v1::SnapshotChunk>,
 ) -> Result<Bytes, Status> {
     let wrong = |what: &str| Status::invalid_argument(format!("invalid snapshot: {what}"));
-    let size = usize::try_from(first.size).ok().filter(|_| first.size <= MAX_SNAPSHOT_BYTES);
+    let size = usize::try_from(first.size)
+        .ok()
+        .filter(|_| first.size <= MAX_SNAPSHOT_BYTES);
     let size = size.ok_or_else(|| Status::resource_exhausted("snapshot is too large"))?;
     // Grow the buffer as data arrives, instead of trusting the declared size.
     let mut data = BytesMut::with_capacity(size.min(SNAPSHOT_CHUNK_BYTES));
@@ -607,7 +779,9 @@ async fn receive_snapshot(
 }
 
 async fn with_raft_timeout<T>(work: impl Future<Output = T>) -> Result<T, Status> {
-    timeout(RAFT_TIMEOUT, work).await.map_err(|_| Status::deadline_exceeded("timed out waiting for Raft"))
+    timeout(RAFT_TIMEOUT, work)
+        .await
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for Raft"))
 }
 
 fn raft_stopped_status(error: impl std::error::Error) -> Status {
@@ -623,11 +797,15 @@ fn decode_error_status(error: &serde_json::Error) -> Status {
 }
 
 fn encode_json<T: Serialize>(value: &T) -> Result<Bytes, Status> {
-    serde_json::to_vec(value).map(Bytes::from).map_err(|e| Status::internal(e.to_string()))
+    serde_json::to_vec(value)
+        .map(Bytes::from)
+        .map_err(|e| Status::internal(e.to_string()))
 }
 
 fn raft_reply<T: Serialize>(value: &T) -> Result<Response<v1::RaftReply>, Status> {
-    Ok(Response::new(v1::RaftReply { payload: encode_json(value)? }))
+    Ok(Response::new(v1::RaftReply {
+        payload: encode_json(value)?,
+    }))
 }
 
 #[cfg(test)]
@@ -644,23 +822,50 @@ mod tests {
         let me = AgentId::from_random(1);
         let peer = AgentId::from_random(2);
         let other = AgentId::from_random(3);
-        let check_call = |caller: Option<(GroupId, AgentId)>, group: GroupId, from: AgentId, to: AgentId| {
-            let group = group.to_string();
-            let from = from.to_string();
-            let to = to.to_string();
-            let envelope = v1::Envelope { group, from, to, ..Default::default() };
-            let caller = caller.map(|(group, agent)| PeerCaller { group, agent });
-            check_envelope(caller, Some(&envelope), &ours.to_string(), me).map_err(|status| status.code())
-        };
+        let check_call =
+            |caller: Option<(GroupId, AgentId)>, group: GroupId, from: AgentId, to: AgentId| {
+                let group = group.to_string();
+                let from = from.to_string();
+                let to = to.to_string();
+                let envelope = v1::Envelope {
+                    group,
+                    from,
+                    to,
+                    ..Default::default()
+                };
+                let caller = caller.map(|(group, agent)| PeerCaller { group, agent });
+                check_envelope(caller, Some(&envelope), &ours.to_string(), me)
+                    .map_err(|status| status.code())
+            };
         assert_eq!(check_call(Some((ours, peer)), ours, peer, me), Ok(peer));
-        assert_eq!(check_call(None, ours, peer, me), Err(Code::PermissionDenied));
-        assert_eq!(check_call(Some((theirs, peer)), ours, peer, me), Err(Code::PermissionDenied));
-        assert_eq!(check_call(Some((ours, other)), ours, peer, me), Err(Code::PermissionDenied));
-        assert_eq!(check_call(Some((ours, peer)), theirs, peer, me), Err(Code::FailedPrecondition));
-        assert_eq!(check_call(Some((ours, peer)), ours, peer, other), Err(Code::FailedPrecondition));
-        let caller = PeerCaller { group: ours, agent: peer };
         assert_eq!(
-            check_envelope(Some(caller), None, &ours.to_string(), me).unwrap_err().code(),
+            check_call(None, ours, peer, me),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(
+            check_call(Some((theirs, peer)), ours, peer, me),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(
+            check_call(Some((ours, other)), ours, peer, me),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(
+            check_call(Some((ours, peer)), theirs, peer, me),
+            Err(Code::FailedPrecondition)
+        );
+        assert_eq!(
+            check_call(Some((ours, peer)), ours, peer, other),
+            Err(Code::FailedPrecondition)
+        );
+        let caller = PeerCaller {
+            group: ours,
+            agent: peer,
+        };
+        assert_eq!(
+            check_envelope(Some(caller), None, &ours.to_string(), me)
+                .unwrap_err()
+                .code(),
             Code::InvalidArgument
         );
     }

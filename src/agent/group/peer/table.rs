@@ -58,7 +58,11 @@ pub(crate) struct PeerReport {
 impl PeerReport {
     pub(crate) fn from_response(response: &v1::PingResponse) -> Self {
         Self {
-            reachable_peers: response.reachable_peers.iter().filter_map(|id| id.parse().ok()).collect(),
+            reachable_peers: response
+                .reachable_peers
+                .iter()
+                .filter_map(|id| id.parse().ok())
+                .collect(),
             leader: response.leader.parse().ok(),
             has_quorum: response.leadership_confirmed,
             shutting_down: response.shutting_down,
@@ -72,7 +76,11 @@ impl PeerTable {
     /// Returns the peers in `others` that have no ping in flight, and marks them as being pinged. The caller
     /// must ping each one and record a response or a miss. Peers that are not in `others` are removed from
     /// the table.
-    pub(crate) fn claim_peers_to_ping(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
+    pub(crate) fn claim_peers_to_ping(
+        &self,
+        others: &BTreeSet<AgentId>,
+        now: Instant,
+    ) -> Vec<AgentId> {
         let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));
         let due = others.iter().filter(|peer| {
@@ -94,7 +102,10 @@ impl PeerTable {
 
     /// Returns the applied index in the peer's latest response, or 0 if there was none.
     pub(crate) fn applied_by(&self, peer: AgentId) -> u64 {
-        self.0.lock().get(&peer).map_or(0, |record| record.report.applied)
+        self.0
+            .lock()
+            .get(&peer)
+            .map_or(0, |record| record.report.applied)
     }
 
     pub(crate) fn record_missed_ping(&self, peer: AgentId, now: Instant) {
@@ -128,9 +139,14 @@ impl PeerTable {
     /// connections, and they have stopped pinging. Peers that are merely unreachable are not included.
     pub(crate) fn exited_peers(&self, now: Instant) -> BTreeSet<AgentId> {
         let table = self.0.lock();
-        let silent =
-            |record: &PeerRecord| record.last_contact.is_some_and(|at| now.duration_since(at) > EXIT_SILENCE);
-        let exited = table.iter().filter(|(_, record)| record.refused && silent(record));
+        let silent = |record: &PeerRecord| {
+            record
+                .last_contact
+                .is_some_and(|at| now.duration_since(at) > EXIT_SILENCE)
+        };
+        let exited = table
+            .iter()
+            .filter(|(_, record)| record.refused && silent(record));
         exited.map(|(peer, _)| *peer).collect()
     }
 
@@ -138,7 +154,9 @@ impl PeerTable {
     pub(crate) fn reachable_peers(&self, now: Instant) -> Vec<AgentId> {
         let table = self.0.lock();
         let recent = table.iter().filter(|(_, record)| {
-            record.last_contact.is_some_and(|at| now.duration_since(at) <= REACHABLE_WINDOW)
+            record
+                .last_contact
+                .is_some_and(|at| now.duration_since(at) <= REACHABLE_WINDOW)
         });
         recent.map(|(peer, _)| *peer).collect()
     }
@@ -147,7 +165,10 @@ impl PeerTable {
     pub(crate) fn count_responsive(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
         let table = self.0.lock();
         let is_responsive = |voter: &&AgentId| {
-            **voter == me || table.get(*voter).is_some_and(|record| record.detector.is_responsive())
+            **voter == me
+                || table
+                    .get(*voter)
+                    .is_some_and(|record| record.detector.is_responsive())
         };
         voters.iter().filter(is_responsive).count()
     }
@@ -155,7 +176,10 @@ impl PeerTable {
     /// Returns whether any peer has pinged this process recently. Peers ping the original, never its clone.
     pub(crate) fn is_pinged(&self, now: Instant) -> bool {
         let is_recent = |at: Instant| now.duration_since(at) <= REACHABLE_WINDOW;
-        self.0.lock().values().any(|record| record.last_incoming.is_some_and(is_recent))
+        self.0
+            .lock()
+            .values()
+            .any(|record| record.last_incoming.is_some_and(is_recent))
     }
 
     /// Returns whether another voter reports `leader` as its leader.
@@ -169,16 +193,25 @@ impl PeerTable {
     /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A follower
     /// cannot observe this directly.
     pub(crate) fn leader_has_quorum(&self, leader: AgentId) -> bool {
-        self.0.lock().get(&leader).and_then(|record| record.report.has_quorum).unwrap_or(true)
+        self.0
+            .lock()
+            .get(&leader)
+            .and_then(|record| record.report.has_quorum)
+            .unwrap_or(true)
     }
 
     /// Returns each peer's health and the reason for it, taking the other peers' reports into account.
     pub(crate) fn health(&self) -> BTreeMap<AgentId, (HealthState, &'static str)> {
         let table = self.0.lock();
         let evaluate = |(peer, record): (&AgentId, &PeerRecord)| {
-            let reachable_from =
-                table.values().filter(|other| other.report.reachable_peers.contains(peer)).count();
-            (*peer, combine_with_peer_reports(record.detector.health(), reachable_from))
+            let reachable_from = table
+                .values()
+                .filter(|other| other.report.reachable_peers.contains(peer))
+                .count();
+            (
+                *peer,
+                combine_with_peer_reports(record.detector.health(), reachable_from),
+            )
         };
         table.iter().map(evaluate).collect()
     }
@@ -195,8 +228,11 @@ impl PeerTable {
     /// Returns the feature levels of the peers that are up.
     pub(crate) fn feature_levels(&self) -> BTreeMap<AgentId, FeatureLevel> {
         let table = self.0.lock();
-        let up = table.iter().filter(|(_, record)| record.detector.health() == HealthState::Up);
-        up.map(|(peer, record)| (*peer, record.report.level)).collect()
+        let up = table
+            .iter()
+            .filter(|(_, record)| record.detector.health() == HealthState::Up);
+        up.map(|(peer, record)| (*peer, record.report.level))
+            .collect()
     }
 }
 
@@ -232,18 +268,32 @@ mod tests {
         );
         table.record_ping_response(b, PeerReport::default(), at(0));
         table.record_missed_ping(b, at(500));
-        assert_eq!(table.exited_peers(at(5_000)), agents(&[]), "a timeout does not prove an exit");
+        assert_eq!(
+            table.exited_peers(at(5_000)),
+            agents(&[]),
+            "a timeout does not prove an exit"
+        );
         table.record_connection_refused(b);
         assert_eq!(table.exited_peers(at(900)), agents(&[]));
         assert_eq!(table.exited_peers(at(1_100)), agents(&[2]));
         assert!(!table.is_pinged(at(1_100)), "a response is not a ping");
         table.record_incoming_ping(b, at(1_200));
-        assert_eq!([2_000, 5_000].map(|ms| table.is_pinged(at(ms))), [true, false]);
-        assert_eq!(table.exited_peers(at(5_000)), agents(&[]), "the peer is alive");
+        assert_eq!(
+            [2_000, 5_000].map(|ms| table.is_pinged(at(ms))),
+            [true, false]
+        );
+        assert_eq!(
+            table.exited_peers(at(5_000)),
+            agents(&[]),
+            "the peer is alive"
+        );
     }
 
     fn agents(numbers: &[u64]) -> BTreeSet<AgentId> {
-        numbers.iter().map(|number| AgentId::from_random(*number)).collect()
+        numbers
+            .iter()
+            .map(|number| AgentId::from_random(*number))
+            .collect()
     }
 
     #[test]
@@ -252,33 +302,77 @@ mod tests {
         let mut now = Instant::now();
         let [b, c] = [2, 3].map(AgentId::from_random);
         assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now).len(), 2);
-        assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now), [], "each peer has a ping in flight");
+        assert_eq!(
+            table.claim_peers_to_ping(&agents(&[2, 3]), now),
+            [],
+            "each peer has a ping in flight"
+        );
         for _ in 0..10 {
             now += Duration::from_millis(500);
             table.record_ping_response(
                 b,
-                PeerReport { reachable_peers: agents(&[3]), ..PeerReport::default() },
+                PeerReport {
+                    reachable_peers: agents(&[3]),
+                    ..PeerReport::default()
+                },
                 now,
             );
             table.record_missed_ping(c, now);
         }
         assert_eq!(table.health()[&c].0, HealthState::Suspect);
-        assert_eq!(table.count_responsive(&agents(&[1, 2, 3]), AgentId::from_random(1)), 2);
+        assert_eq!(
+            table.count_responsive(&agents(&[1, 2, 3]), AgentId::from_random(1)),
+            2
+        );
         assert_eq!(table.reachable_peers(now), [b]);
-        assert_eq!(table.transfer_candidates(), agents(&[2]), "{c} does not answer");
-        table.record_ping_response(b, PeerReport { shutting_down: true, ..PeerReport::default() }, now);
+        assert_eq!(
+            table.transfer_candidates(),
+            agents(&[2]),
+            "{c} does not answer"
+        );
+        table.record_ping_response(
+            b,
+            PeerReport {
+                shutting_down: true,
+                ..PeerReport::default()
+            },
+            now,
+        );
         assert_eq!(table.transfer_candidates(), agents(&[]));
-        assert_eq!(table.health()[&c], (HealthState::Down, "unreachable from all peers"));
+        assert_eq!(
+            table.health()[&c],
+            (HealthState::Down, "unreachable from all peers")
+        );
         // A peer that left the group is dropped from the table.
         table.claim_peers_to_ping(&agents(&[2]), now);
         assert!(!table.health().contains_key(&c));
-        table.record_ping_response(b, PeerReport { leader: Some(c), ..PeerReport::default() }, now);
+        table.record_ping_response(
+            b,
+            PeerReport {
+                leader: Some(c),
+                ..PeerReport::default()
+            },
+            now,
+        );
         assert!(table.is_followed_by_voter(c, &agents(&[2])));
-        assert!(!table.is_followed_by_voter(c, &agents(&[1])), "only voters' reports count");
+        assert!(
+            !table.is_followed_by_voter(c, &agents(&[1])),
+            "only voters' reports count"
+        );
         table.record_missed_ping(b, now);
         assert!(!table.is_followed_by_voter(c, &agents(&[2])));
-        assert!(table.leader_has_quorum(b), "quorum is assumed without a report");
-        table.record_ping_response(b, PeerReport { has_quorum: Some(false), ..PeerReport::default() }, now);
+        assert!(
+            table.leader_has_quorum(b),
+            "quorum is assumed without a report"
+        );
+        table.record_ping_response(
+            b,
+            PeerReport {
+                has_quorum: Some(false),
+                ..PeerReport::default()
+            },
+            now,
+        );
         assert!(!table.leader_has_quorum(b));
         table.record_incoming_ping(b, now + Duration::from_secs(9));
         assert_eq!(table.reachable_peers(now + Duration::from_secs(10)), [b]);

@@ -38,7 +38,11 @@ pub(crate) async fn commit_proposal(
     proposal.at_ms = now_ms();
     let written = await_while_leader(member, deadline, member.raft.client_write(proposal)).await?;
     // Only Raft's internal entries have no result, and a proposal is not one of them.
-    written.map_err(map_write_error)?.data.0.ok_or(LeaderError::NotLeader { sent: true })
+    written
+        .map_err(map_write_error)?
+        .data
+        .0
+        .ok_or(LeaderError::NotLeader { sent: true })
 }
 
 /// Commits a command that the leader issues on its own behalf.
@@ -47,7 +51,11 @@ pub(crate) async fn commit_own_command(
     command: GroupCommand,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let proposal = Proposal { request: RequestId(rand::random()), at_ms: 0, command };
+    let proposal = Proposal {
+        request: RequestId(rand::random()),
+        at_ms: 0,
+        command,
+    };
     commit_proposal(member, proposal, deadline).await
 }
 
@@ -63,8 +71,12 @@ pub(crate) async fn await_while_leader<T>(
             sleep(LEADERSHIP_POLL_INTERVAL).await;
             match member.status() {
                 RaftStatus::Leader => {}
-                RaftStatus::LeaderWithoutQuorum => return LeaderError::Failed(member.no_quorum_error(true)),
-                RaftStatus::Stopped(cause) => return LeaderError::Failed(ProposeError::Stopped(cause)),
+                RaftStatus::LeaderWithoutQuorum => {
+                    return LeaderError::Failed(member.no_quorum_error(true));
+                }
+                RaftStatus::Stopped(cause) => {
+                    return LeaderError::Failed(ProposeError::Stopped(cause));
+                }
                 RaftStatus::Uninitialized | RaftStatus::Follower(_) | RaftStatus::Leaderless => {
                     return LeaderError::NotLeader { sent: true };
                 }
@@ -82,7 +94,9 @@ pub(crate) fn map_write_error<N: openraft::Node>(
     error: RaftError<u64, ClientWriteError<u64, N>>,
 ) -> LeaderError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => LeaderError::NotLeader { sent: true },
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
+            LeaderError::NotLeader { sent: true }
+        }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             tracing::warn!(%error, "membership change rejected");
             LeaderError::Failed(ProposeError::Busy)
@@ -93,6 +107,8 @@ pub(crate) fn map_write_error<N: openraft::Node>(
 
 /// Returns the Unix time in milliseconds, which the leader stamps on each proposal.
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -34,9 +34,11 @@ pub(crate) enum LeaderError {
 impl From<&LeaderError> for ProposalFailure {
     fn from(error: &LeaderError) -> Self {
         let (reason, voters, reachable, maybe_applied) = match *error {
-            LeaderError::Failed(ProposeError::NoQuorum { voters, reachable, sent }) => {
-                (Reason::NoQuorum, voters, reachable, sent)
-            }
+            LeaderError::Failed(ProposeError::NoQuorum {
+                voters,
+                reachable,
+                sent,
+            }) => (Reason::NoQuorum, voters, reachable, sent),
             LeaderError::Failed(ProposeError::WouldLoseQuorum { voters, reachable }) => {
                 (Reason::WouldLoseQuorum, voters, reachable, false)
             }
@@ -60,7 +62,11 @@ impl From<ProposalFailure> for LeaderError {
         let voters = failure.voters as usize;
         let reachable = failure.reachable_voters as usize;
         Self::Failed(match failure.reason() {
-            Reason::NoQuorum => ProposeError::NoQuorum { voters, reachable, sent: failure.maybe_applied },
+            Reason::NoQuorum => ProposeError::NoQuorum {
+                voters,
+                reachable,
+                sent: failure.maybe_applied,
+            },
             Reason::WouldLoseQuorum => ProposeError::WouldLoseQuorum { voters, reachable },
             Reason::Timeout => ProposeError::Timeout,
             Reason::Busy => ProposeError::Busy,
@@ -81,9 +87,20 @@ mod tests {
     #[test]
     fn leader_errors_round_trip_through_protobuf() {
         let errors = [
-            ProposeError::NoQuorum { voters: 5, reachable: 2, sent: true },
-            ProposeError::NoQuorum { voters: 3, reachable: 1, sent: false },
-            ProposeError::WouldLoseQuorum { voters: 2, reachable: 1 },
+            ProposeError::NoQuorum {
+                voters: 5,
+                reachable: 2,
+                sent: true,
+            },
+            ProposeError::NoQuorum {
+                voters: 3,
+                reachable: 1,
+                sent: false,
+            },
+            ProposeError::WouldLoseQuorum {
+                voters: 2,
+                reachable: 1,
+            },
             ProposeError::Timeout,
             ProposeError::Busy,
         ];
@@ -93,14 +110,26 @@ mod tests {
         }
         let failure = LeaderError::NotLeader { sent: true };
         assert_eq!(LeaderError::from(ProposalFailure::from(&failure)), failure);
-        let unknown = ProposalFailure { reason: 99, ..Default::default() };
-        assert_eq!(LeaderError::from(unknown), LeaderError::NotLeader { sent: true });
+        let unknown = ProposalFailure {
+            reason: 99,
+            ..Default::default()
+        };
+        assert_eq!(
+            LeaderError::from(unknown),
+            LeaderError::NotLeader { sent: true }
+        );
     }
 
     #[test]
     fn requests_round_trip_through_json() {
-        let command = GroupCommand::Leave { member: AgentId::from_random(3) };
-        let proposal = Proposal { request: RequestId(1), at_ms: 2, command };
+        let command = GroupCommand::Leave {
+            member: AgentId::from_random(3),
+        };
+        let proposal = Proposal {
+            request: RequestId(1),
+            at_ms: 2,
+            command,
+        };
         let json = serde_json::to_string(&LeaderRequest::Propose(proposal.clone())).unwrap();
         assert!(
             matches!(serde_json::from_str(&json).unwrap(), LeaderRequest::Propose(read) if read == proposal)

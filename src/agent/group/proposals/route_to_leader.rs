@@ -43,7 +43,9 @@ pub(crate) async fn submit(
     request: LeaderRequest,
     deadline: Instant,
 ) -> Result<ProposalResult, ProposeError> {
-    let Ok(_permit) = member.proposal_permits.try_acquire() else { return Err(ProposeError::Busy) };
+    let Ok(_permit) = member.proposal_permits.try_acquire() else {
+        return Err(ProposeError::Busy);
+    };
     let started = Instant::now();
     let mut sent = false;
     let mut transport_error = None;
@@ -54,7 +56,9 @@ pub(crate) async fn submit(
             RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
                 execute_as_leader(member, &request, member.me(), deadline).await
             }
-            RaftStatus::Follower(leader) => forward_to_leader(member, leader, &request, deadline).await,
+            RaftStatus::Follower(leader) => {
+                forward_to_leader(member, leader, &request, deadline).await
+            }
             RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
         };
         let failure = match result {
@@ -65,10 +69,18 @@ pub(crate) async fn submit(
             Instant::now() >= deadline || started.elapsed() >= member.timing.quorum_wait_timeout();
         match failure {
             // After a brief stall, the leader regains its quorum or another leader is elected.
-            LeaderError::Failed(ProposeError::NoQuorum { voters, reachable, sent: reached }) => {
+            LeaderError::Failed(ProposeError::NoQuorum {
+                voters,
+                reachable,
+                sent: reached,
+            }) => {
                 sent |= reached;
                 if waited_too_long {
-                    return Err(ProposeError::NoQuorum { voters, reachable, sent });
+                    return Err(ProposeError::NoQuorum {
+                        voters,
+                        reachable,
+                        sent,
+                    });
                 }
             }
             // An earlier attempt may have reached a log, so the outcome is unknown despite this error.
@@ -121,8 +133,12 @@ pub(crate) async fn execute_as_leader(
             return Err(LeaderError::NotLeader { sent: false });
         }
         RaftStatus::Leader => {}
-        RaftStatus::LeaderWithoutQuorum => return Err(LeaderError::Failed(member.no_quorum_error(false))),
-        RaftStatus::Stopped(cause) => return Err(LeaderError::Failed(ProposeError::Stopped(cause))),
+        RaftStatus::LeaderWithoutQuorum => {
+            return Err(LeaderError::Failed(member.no_quorum_error(false)));
+        }
+        RaftStatus::Stopped(cause) => {
+            return Err(LeaderError::Failed(ProposeError::Stopped(cause)));
+        }
         RaftStatus::Uninitialized | RaftStatus::Follower(_) | RaftStatus::Leaderless => {
             return Err(LeaderError::NotLeader { sent: false });
         }
@@ -135,29 +151,47 @@ pub(crate) async fn execute_as_leader(
         return Ok(Err(rejection));
     }
     match request {
-        LeaderRequest::Propose(proposal) => match answer_without_log_entry(member, &proposal.command) {
-            Some(result) => Ok(result),
-            None => commit_proposal(member, proposal.clone(), deadline).await,
-        },
-        LeaderRequest::Remove(removal) => membership::remove_member(member, removal.member, deadline).await,
+        LeaderRequest::Propose(proposal) => {
+            match answer_without_log_entry(member, &proposal.command) {
+                Some(result) => Ok(result),
+                None => commit_proposal(member, proposal.clone(), deadline).await,
+            }
+        }
+        LeaderRequest::Remove(removal) => {
+            membership::remove_member(member, removal.member, deadline).await
+        }
         LeaderRequest::Leave => membership::remove_member(member, from, deadline).await,
     }
 }
 
 /// Returns the result of a command that must stay out of the log, or would change nothing. Every gateway installs
 /// every config, and one that cannot be installed is sent again and again.
-fn answer_without_log_entry(member: &LocalMember, command: &GroupCommand) -> Option<ProposalResult> {
+fn answer_without_log_entry(
+    member: &LocalMember,
+    command: &GroupCommand,
+) -> Option<ProposalResult> {
     let state = member.state();
     let needs = command.required_level();
     if needs > state.level {
-        return Some(Err(ProposalRejection::Level { needs, level: state.level }));
+        return Some(Err(ProposalRejection::Level {
+            needs,
+            level: state.level,
+        }));
     }
-    let GroupCommand::Install { update } = command else { return None };
+    let GroupCommand::Install { update } = command else {
+        return None;
+    };
     let config = &state.signed_config;
     if config.follows(update.head.version) {
-        return Some(Ok(AppliedProposal { config: config.version(), previous_revision: state.revision }));
+        return Some(Ok(AppliedProposal {
+            config: config.version(),
+            previous_revision: state.revision,
+        }));
     }
-    config.with_update(update).is_err().then_some(Err(ProposalRejection::ConfigMismatch))
+    config
+        .with_update(update)
+        .is_err()
+        .then_some(Err(ProposalRejection::ConfigMismatch))
 }
 
 /// Sends a request to the leader, without retrying.
@@ -167,15 +201,26 @@ async fn forward_to_leader(
     request: &LeaderRequest,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let reason = |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
+    let reason =
+        |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
     let Some(node) = member.membership().nodes.remove(&leader) else {
         return Err(LeaderError::NotLeader { sent: false });
     };
-    let proposal = serde_json::to_vec(request).map_err(|e| reason(e.to_string()))?.into();
-    let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(RESPONSE_MARGIN);
+    let proposal = serde_json::to_vec(request)
+        .map_err(|e| reason(e.to_string()))?
+        .into();
+    let left = deadline
+        .saturating_duration_since(Instant::now())
+        .saturating_sub(RESPONSE_MARGIN);
     let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-    let envelope = member.pool.envelope(leader, member.log.identity(), node.log_id);
-    let mut request = Request::new(PeerProposal { envelope, proposal, timeout_ms });
+    let envelope = member
+        .pool
+        .envelope(leader, member.log.identity(), node.log_id);
+    let mut request = Request::new(PeerProposal {
+        envelope,
+        proposal,
+        timeout_ms,
+    });
     request.set_timeout(left + RESPONSE_MARGIN);
     let mut client = member.pool.client(leader, &node.address);
     // Missing heartbeats reveal a dead leader long before the deadline.
@@ -192,17 +237,23 @@ async fn forward_to_leader(
             return Err(reason("connection lost".to_owned()));
         }
     };
-    let Ok(answer) = answer else { return Err(LeaderError::Failed(ProposeError::Timeout)) };
+    let Ok(answer) = answer else {
+        return Err(LeaderError::Failed(ProposeError::Timeout));
+    };
     member.pool.record_rpc_result(leader, answer.is_ok());
     let outcome = answer
         .inspect_err(|status| {
-            member.trust.record_epoch_from_rejection(leader, status, member.log.identity().epoch)
+            member
+                .trust
+                .record_epoch_from_rejection(leader, status, member.log.identity().epoch)
         })
         .map_err(|status| reason(status.message().to_owned()))?
         .into_inner()
         .outcome;
     match outcome {
-        Some(Outcome::Answer(answer)) => serde_json::from_slice(&answer).map_err(|e| reason(e.to_string())),
+        Some(Outcome::Answer(answer)) => {
+            serde_json::from_slice(&answer).map_err(|e| reason(e.to_string()))
+        }
         Some(Outcome::Failure(failure)) => Err(failure.into()),
         None => Err(reason("empty response".to_owned())),
     }

@@ -73,17 +73,36 @@ mod tests {
             ((3, 5), Some((2, 5)), true),
             ((2, 11), None, true),
         ] {
-            assert_eq!(contradicts_committed(id(theirs), id((3, 10)), own.map(id)), expected, "{theirs:?}");
+            assert_eq!(
+                contradicts_committed(id(theirs), id((3, 10)), own.map(id)),
+                expected,
+                "{theirs:?}"
+            );
         }
     }
 
     #[test]
     fn digests_are_compared_at_the_same_index() {
         let at = |index, digest| AppliedDigest { index, digest };
-        assert_eq!(compare_with_leader(at(9, 1), 9, at(9, 1), 9), LeaderLog::Consistent);
-        assert_eq!(compare_with_leader(at(8, 2), 8, at(9, 1), 9), LeaderLog::Consistent);
-        assert_eq!(compare_with_leader(at(9, 2), 9, at(8, 1), 9), LeaderLog::Consistent);
-        assert_eq!(compare_with_leader(at(9, 2), 9, at(9, 1), 9), LeaderLog::Diverged);
-        assert_eq!(compare_with_leader(at(9, 2), 9, at(7, 1), 7), LeaderLog::Behind);
+        assert_eq!(
+            compare_with_leader(at(9, 1), 9, at(9, 1), 9),
+            LeaderLog::Consistent
+        );
+        assert_eq!(
+            compare_with_leader(at(8, 2), 8, at(9, 1), 9),
+            LeaderLog::Consistent
+        );
+        assert_eq!(
+            compare_with_leader(at(9, 2), 9, at(8, 1), 9),
+            LeaderLog::Consistent
+        );
+        assert_eq!(
+            compare_with_leader(at(9, 2), 9, at(9, 1), 9),
+            LeaderLog::Diverged
+        );
+        assert_eq!(
+            compare_with_leader(at(9, 2), 9, at(7, 1), 7),
+            LeaderLog::Behind
+        );
     }
 }

@@ -42,8 +42,16 @@ fn choose_successor(
     eligible: impl Fn(&AgentId) -> bool,
 ) -> Option<AgentId> {
     let replication = metrics.replication.as_ref()?;
-    let is_caught_up = |id: &AgentId| replication.get(&id.number()).is_some_and(|matched| *matched == last);
-    membership.voters.iter().copied().find(|voter| *voter != me && eligible(voter) && is_caught_up(voter))
+    let is_caught_up = |id: &AgentId| {
+        replication
+            .get(&id.number())
+            .is_some_and(|matched| *matched == last)
+    };
+    membership
+        .voters
+        .iter()
+        .copied()
+        .find(|voter| *voter != me && eligible(voter) && is_caught_up(voter))
 }
 
 /// Transfers leadership if this member is the leader and another voter can take over. Also marks this member
@@ -58,7 +66,10 @@ pub(crate) async fn prepare_for_shutdown(member: &Arc<LocalMember>) {
 async fn transfer_leadership(member: &Arc<LocalMember>) {
     let metrics = member.metrics();
     if metrics.state != ServerState::Leader
-        || RaftMembership::from_stored(&metrics.membership_config).voters.len() < 2
+        || RaftMembership::from_stored(&metrics.membership_config)
+            .voters
+            .len()
+            < 2
     {
         return;
     }
@@ -69,16 +80,28 @@ async fn transfer_leadership(member: &Arc<LocalMember>) {
         let write_guard = member.write_gate.write().await;
         Some((wait_for_successor(member).await?, write_guard))
     };
-    let Ok(Some((successor, _write_guard))) = timeout(member.timing.transfer_timeout(), ready).await else {
+    let Ok(Some((successor, _write_guard))) =
+        timeout(member.timing.transfer_timeout(), ready).await
+    else {
         tracing::info!("skipping leadership transfer: no eligible voter");
         return;
     };
     let membership = member.membership();
-    let others = membership.voters.iter().filter(|voter| ![successor, member.me()].contains(voter));
-    let requests = others.map(|voter| send_transfer_request(member, &membership, *voter, successor, term));
-    let accepted = join_all(requests).await.into_iter().filter(|accepted| *accepted).count();
+    let others = membership
+        .voters
+        .iter()
+        .filter(|voter| ![successor, member.me()].contains(voter));
+    let requests =
+        others.map(|voter| send_transfer_request(member, &membership, *voter, successor, term));
+    let accepted = join_all(requests)
+        .await
+        .into_iter()
+        .filter(|accepted| *accepted)
+        .count();
     // The successor and this member count too.
-    if accepted + 2 < membership.majority() || vote_for_successor(member, successor, term).await.is_err() {
+    if accepted + 2 < membership.majority()
+        || vote_for_successor(member, successor, term).await.is_err()
+    {
         tracing::info!("leadership transfer aborted: too few voters agreed");
         return;
     }
@@ -88,7 +111,9 @@ async fn transfer_leadership(member: &Arc<LocalMember>) {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let elected = timeout(member.timing.transfer_timeout() * 2, elected).await.is_ok();
+        let elected = timeout(member.timing.transfer_timeout() * 2, elected)
+            .await
+            .is_ok();
         tracing::info!(successor = %successor, elected, duration = %warren_core::message_formatting::display_duration(started.elapsed()), "leadership transfer finished");
     }
 }
@@ -106,7 +131,8 @@ async fn wait_for_successor(member: &LocalMember) -> Option<AgentId> {
         }
         let candidates = member.peers.transfer_candidates();
         let membership = RaftMembership::from_stored(&metrics.membership_config);
-        let eligible = |voter: &AgentId| candidates.contains(voter) && !member.trust.is_revoked(*voter);
+        let eligible =
+            |voter: &AgentId| candidates.contains(voter) && !member.trust.is_revoked(*voter);
         let successor = choose_successor(&metrics, last, &membership, member.me(), eligible);
         if metrics.last_applied == last && successor.is_some() {
             return successor;
@@ -123,11 +149,21 @@ async fn send_transfer_request(
     successor: AgentId,
     term: u64,
 ) -> bool {
-    let Some(node) = membership.nodes.get(&voter).filter(|_| !member.trust.is_revoked(voter)) else {
+    let Some(node) = membership
+        .nodes
+        .get(&voter)
+        .filter(|_| !member.trust.is_revoked(voter))
+    else {
         return false;
     };
-    let envelope = member.pool.envelope(voter, member.log.identity(), node.log_id);
-    let mut request = Request::new(TransferLeadershipRequest { envelope, to: successor.to_string(), term });
+    let envelope = member
+        .pool
+        .envelope(voter, member.log.identity(), node.log_id);
+    let mut request = Request::new(TransferLeadershipRequest {
+        envelope,
+        to: successor.to_string(),
+        term,
+    });
     let rpc_timeout = member.timing.transfer_timeout();
     request.set_timeout(rpc_timeout);
     let mut client = member.pool.client(voter, &node.address);
@@ -154,11 +190,15 @@ pub(crate) async fn handle_transfer_request(
         metrics.current_leader.and_then(agent_id) == Some(caller) && metrics.current_term == term;
     // A member that has already voted in the next term has no leader, so it rejects the request here.
     if !from_leader {
-        return Err(Status::failed_precondition(format!("agent {caller} is not the leader in term {term}")));
+        return Err(Status::failed_precondition(format!(
+            "agent {caller} is not the leader in term {term}"
+        )));
     }
     if successor == member.me() {
         if member.context.shutting_down.load(Relaxed) {
-            return Err(Status::failed_precondition(format!("agent {successor} is also shutting down")));
+            return Err(Status::failed_precondition(format!(
+                "agent {successor} is also shutting down"
+            )));
         }
         pre_vote::campaign(member).await;
         return Ok(());
@@ -170,18 +210,32 @@ pub(crate) async fn handle_transfer_request(
 ///
 /// openraft adopts the vote in an `AppendEntries` request before it checks the entries. This request refers
 /// to an entry that no member has, so openraft keeps the vote and rejects the rest.
-async fn vote_for_successor(member: &LocalMember, successor: AgentId, term: u64) -> Result<(), Status> {
+async fn vote_for_successor(
+    member: &LocalMember,
+    successor: AgentId,
+    term: u64,
+) -> Result<(), Status> {
     member.election_timer.reset(Instant::now());
-    let missing_entry = LogId::new(CommittedLeaderId::new(term + 1, successor.number()), u64::MAX / 2);
+    let missing_entry = LogId::new(
+        CommittedLeaderId::new(term + 1, successor.number()),
+        u64::MAX / 2,
+    );
     let request = AppendEntriesRequest::<Types> {
         vote: Vote::new(term + 1, successor.number()),
         prev_log_id: Some(missing_entry),
         entries: Vec::new(),
         leader_commit: None,
     };
-    match timeout(member.timing.transfer_timeout(), member.raft.append_entries(request)).await {
+    match timeout(
+        member.timing.transfer_timeout(),
+        member.raft.append_entries(request),
+    )
+    .await
+    {
         Ok(Ok(AppendEntriesResponse::Conflict)) => Ok(()),
-        Ok(Ok(_)) => Err(Status::failed_precondition("this agent has already voted for another candidate")),
+        Ok(Ok(_)) => Err(Status::failed_precondition(
+            "this agent has already voted for another candidate",
+        )),
         Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
         Err(_) => Err(Status::deadline_exceeded("timed out waiting for Raft")),
     }
@@ -205,14 +259,22 @@ mod tests {
             (id(4).number(), at(9)),
             (id(5).number(), at(9)),
         ]));
-        let membership =
-            RaftMembership { voters: [id(1), id(2), id(3), id(4)].into(), ..RaftMembership::default() };
+        let membership = RaftMembership {
+            voters: [id(1), id(2), id(3), id(4)].into(),
+            ..RaftMembership::default()
+        };
         let chosen = |silent: &[AgentId]| {
-            choose_successor(&metrics, at(9), &membership, id(1), |id| !silent.contains(id))
+            choose_successor(&metrics, at(9), &membership, id(1), |id| {
+                !silent.contains(id)
+            })
         };
         let eligible = [id(3), id(4)];
         assert!(chosen(&[]).is_some_and(|successor| eligible.contains(&successor)));
         assert_eq!(chosen(&[id(3)]), Some(id(4)));
-        assert_eq!(chosen(&eligible), None, "the lagging voter and the learner are not eligible");
+        assert_eq!(
+            chosen(&eligible),
+            None,
+            "the lagging voter and the learner are not eligible"
+        );
     }
 }

@@ -5,9 +5,14 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use openraft::{
     RaftNetwork, RaftNetworkFactory,
-    error::{PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable},
+    error::{
+        PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout,
+        Unreachable,
+    },
     network::{Backoff, RPCOption, RPCTypes},
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    raft::{
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, timeout};
@@ -72,8 +77,21 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
     type Network = RaftConnection;
 
     async fn new_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection {
-        let Self { pool, log, trust, me } = self.clone();
-        RaftConnection { pool, log, trust, me, id: target, node: node.clone(), acknowledged: None }
+        let Self {
+            pool,
+            log,
+            trust,
+            me,
+        } = self.clone();
+        RaftConnection {
+            pool,
+            log,
+            trust,
+            me,
+            id: target,
+            node: node.clone(),
+            acknowledged: None,
+        }
     }
 }
 
@@ -90,10 +108,13 @@ impl RaftNetwork<Types> for RaftConnection {
         // openraft allows one heartbeat interval, which is enough only for a fast disk.
         let peer = agent_id(self.id);
         let has_entries = !rpc.entries.is_empty();
-        let rpc_timeout =
-            peer.map_or(Duration::ZERO, |peer| self.pool.append_timeout(peer)).max(option.hard_ttl());
+        let rpc_timeout = peer
+            .map_or(Duration::ZERO, |peer| self.pool.append_timeout(peer))
+            .max(option.hard_ttl());
         let started = Instant::now();
-        let response = self.send_rpc(RPCTypes::AppendEntries, payload, rpc_timeout).await;
+        let response = self
+            .send_rpc(RPCTypes::AppendEntries, payload, rpc_timeout)
+            .await;
         let elapsed = started.elapsed();
         // The request carries the timeout, so the peer may report it slightly before it expires here.
         let timed_out = elapsed >= rpc_timeout * 9 / 10;
@@ -103,7 +124,11 @@ impl RaftNetwork<Types> for RaftConnection {
         let previous = rpc.prev_log_id.map(|id| id.index);
         match response {
             Ok(AppendEntriesResponse::Success) => {
-                self.acknowledged = rpc.entries.last().map(|entry| entry.log_id.index).or(previous);
+                self.acknowledged = rpc
+                    .entries
+                    .last()
+                    .map(|entry| entry.log_id.index)
+                    .or(previous);
             }
             // openraft then searches for the last common entry, and replicates from there.
             Ok(AppendEntriesResponse::Conflict) if previous <= self.acknowledged => {
@@ -138,17 +163,25 @@ impl RaftNetwork<Types> for RaftConnection {
     ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal>> {
         let unreachable = |status: Status| StreamingError::Unreachable(Unreachable::new(&status));
         let peer = self.peer_if_allowed().map_err(unreachable)?;
-        let head = encode(&InstallSnapshotHeader { vote, meta: snapshot.meta })?;
+        let head = encode(&InstallSnapshotHeader {
+            vote,
+            meta: snapshot.meta,
+        })?;
         let chunks = snapshot_chunks(self.envelope(peer), head, *snapshot.snapshot);
         let mut client = self.pool.client(peer, &self.node.address);
-        let send = timeout(option.hard_ttl(), client.snapshot(tokio_stream::iter(chunks)));
+        let send = timeout(
+            option.hard_ttl(),
+            client.snapshot(tokio_stream::iter(chunks)),
+        );
         let sent = tokio::select! {
             closed = cancel => return Err(closed.into()),
             sent = send => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot transfer timed out"))),
         };
         self.pool.record_rpc_result(peer, sent.is_ok());
-        let reply =
-            sent.inspect_err(|status| self.record_rejection(peer, status)).map_err(unreachable)?.into_inner();
+        let reply = sent
+            .inspect_err(|status| self.record_rejection(peer, status))
+            .map_err(unreachable)?
+            .into_inner();
         let reply = serde_json::from_slice(&reply.payload).map_err(|e| Unreachable::new(&e))?;
         self.check_response_term(peer, reply).map_err(unreachable)
     }
@@ -168,28 +201,41 @@ impl RaftConnection {
         let peer = agent_id(self.id)
             .ok_or_else(|| Status::internal("the Raft membership contains an invalid agent ID"))?;
         if self.trust.is_revoked(peer) {
-            return Err(Status::permission_denied(format!("agent {peer} was revoked")));
+            return Err(Status::permission_denied(format!(
+                "agent {peer} was revoked"
+            )));
         }
         // An RPC to itself would deadlock.
         if peer == self.me {
-            return Err(Status::internal("this agent cannot send a Raft request to itself"));
+            return Err(Status::internal(
+                "this agent cannot send a Raft request to itself",
+            ));
         }
         Ok(peer)
     }
 
     fn record_rejection(&self, peer: AgentId, status: &Status) {
-        self.trust.record_epoch_from_rejection(peer, status, self.log.identity().epoch);
+        self.trust
+            .record_epoch_from_rejection(peer, status, self.log.identity().epoch);
     }
 
     fn envelope(&self, peer: AgentId) -> Option<v1::Envelope> {
-        self.pool.envelope(peer, self.log.identity(), self.node.log_id)
+        self.pool
+            .envelope(peer, self.log.identity(), self.node.log_id)
     }
 
     /// Rejects a response with a higher term unless the term is plausible and comes from a voter, because
     /// Raft steps down when it sees one.
-    fn check_response_term<T: RaftResponse>(&self, peer: AgentId, mut reply: T) -> Result<T, Status> {
+    fn check_response_term<T: RaftResponse>(
+        &self,
+        peer: AgentId,
+        mut reply: T,
+    ) -> Result<T, Status> {
         let own = self.log.term();
-        if let Some(vote) = reply.vote_mut().filter(|vote| term_check::vote_term(vote) > own) {
+        if let Some(vote) = reply
+            .vote_mut()
+            .filter(|vote| term_check::vote_term(vote) > own)
+        {
             let claimed = term_check::vote_term(vote);
             if !term_check::is_plausible_term(claimed, own) || !self.trust.is_local_voter(peer) {
                 tracing::warn!(%peer, peer_term = claimed, local_term = own, "peer reported an implausible Raft term");
@@ -216,7 +262,10 @@ impl RaftConnection {
         let unreachable = |status: Status| RPCError::Unreachable(Unreachable::new(&status));
         let peer = self.peer_if_allowed().map_err(unreachable)?;
         let mut client = self.pool.client(peer, &self.node.address);
-        let message = v1::RaftMessage { envelope: self.envelope(peer), payload: payload.into() };
+        let message = v1::RaftMessage {
+            envelope: self.envelope(peer),
+            payload: payload.into(),
+        };
         let mut request = Request::new(message);
         request.set_timeout(rpc_timeout);
         let result = timeout(rpc_timeout, async {
@@ -229,11 +278,20 @@ impl RaftConnection {
             self.pool.record_rpc_result(peer, false);
             let id = self.me.number();
             let target = self.id;
-            return Err(Timeout { action, id, target, timeout: rpc_timeout }.into());
+            return Err(Timeout {
+                action,
+                id,
+                target,
+                timeout: rpc_timeout,
+            }
+            .into());
         };
         self.pool.record_rpc_result(peer, result.is_ok());
-        let reply = result.inspect_err(|status| self.record_rejection(peer, status)).map_err(unreachable)?;
-        let reply = serde_json::from_slice(&reply.get_ref().payload).map_err(|e| Unreachable::new(&e))?;
+        let reply = result
+            .inspect_err(|status| self.record_rejection(peer, status))
+            .map_err(unreachable)?;
+        let reply =
+            serde_json::from_slice(&reply.get_ref().payload).map_err(|e| Unreachable::new(&e))?;
         self.check_response_term(peer, reply).map_err(unreachable)
     }
 }
@@ -257,7 +315,10 @@ fn snapshot_chunks(
     let starts = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES);
     let rest = starts.map(move |start| {
         let data = data.slice(start..data.len().min(start + SNAPSHOT_CHUNK_BYTES));
-        v1::SnapshotChunk { data, ..Default::default() }
+        v1::SnapshotChunk {
+            data,
+            ..Default::default()
+        }
     });
     std::iter::once(first).chain(rest)
 }
@@ -268,14 +329,26 @@ mod tests {
 
     #[test]
     fn snapshot_chunks_reassemble() {
-        for length in [0, 1, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNK_BYTES + 1, 3 * SNAPSHOT_CHUNK_BYTES] {
+        for length in [
+            0,
+            1,
+            SNAPSHOT_CHUNK_BYTES,
+            SNAPSHOT_CHUNK_BYTES + 1,
+            3 * SNAPSHOT_CHUNK_BYTES,
+        ] {
             let data: Bytes = (0..length).map(|i| i as u8).collect::<Vec<_>>().into();
             let all: Vec<_> = snapshot_chunks(None, b"{}".to_vec(), data.clone()).collect();
             assert_eq!((all[0].size, all[0].data.len()), (length as u64, 0));
             assert_eq!(all[0].sha256, sha256(&data));
-            let joined: Vec<u8> = all.iter().flat_map(|chunk| chunk.data.iter().copied()).collect();
+            let joined: Vec<u8> = all
+                .iter()
+                .flat_map(|chunk| chunk.data.iter().copied())
+                .collect();
             assert_eq!(joined, data);
-            assert!(all.iter().all(|chunk| chunk.data.len() <= SNAPSHOT_CHUNK_BYTES));
+            assert!(
+                all.iter()
+                    .all(|chunk| chunk.data.len() <= SNAPSHOT_CHUNK_BYTES)
+            );
         }
     }
 }

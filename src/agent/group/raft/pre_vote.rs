@@ -74,9 +74,19 @@ fn is_pre_vote_granted(
     voters: usize,
     last_log: Option<LogId>,
 ) -> bool {
-    let ahead = responses.iter().flatten().any(|response| response.last_log > last_log);
-    let granted = responses.iter().flatten().filter(|response| !response.sees_leader).count();
-    let leader_alive = responses.iter().flatten().any(|response| response.is_live_leader);
+    let ahead = responses
+        .iter()
+        .flatten()
+        .any(|response| response.last_log > last_log);
+    let granted = responses
+        .iter()
+        .flatten()
+        .filter(|response| !response.sees_leader)
+        .count();
+    let leader_alive = responses
+        .iter()
+        .flatten()
+        .any(|response| response.is_live_leader);
     !ahead && !leader_alive && granted + 1 > voters / 2
 }
 
@@ -97,7 +107,9 @@ impl ElectionDelay {
 
     fn duration(self, timing: RaftTiming, lease: Duration, rank: u32) -> Duration {
         match self {
-            Self::Staggered => lease + timing.election_stagger() * rank + timing.election_stagger() / 4,
+            Self::Staggered => {
+                lease + timing.election_stagger() * rank + timing.election_stagger() / 4
+            }
             Self::Randomized(random) => lease / 2 + random,
         }
     }
@@ -118,7 +130,10 @@ struct ElectionBackoff {
 impl ElectionBackoff {
     fn observe_term(&mut self, term: u64, has_leader: bool) {
         if has_leader || self.term == 0 {
-            *self = Self { term, ..Self::default() };
+            *self = Self {
+                term,
+                ..Self::default()
+            };
         } else if term != self.term {
             self.term = term;
             self.term_changes = self.term_changes.saturating_add(1);
@@ -132,7 +147,11 @@ impl ElectionBackoff {
     /// Returns the factor by which to stretch the delay before the next attempt.
     fn factor(&self) -> u32 {
         // The first two attempts do not count: split votes also happen on fast disks.
-        1 << self.term_changes.max(self.campaigns).saturating_sub(2).min(MAX_BACKOFF_FACTOR.ilog2())
+        1 << self
+            .term_changes
+            .max(self.campaigns)
+            .saturating_sub(2)
+            .min(MAX_BACKOFF_FACTOR.ilog2())
     }
 }
 
@@ -140,7 +159,9 @@ impl ElectionBackoff {
 /// failed leader's ID and wraps around, so that the same voter is not always first.
 fn election_rank(voters: &BTreeSet<AgentId>, me: AgentId, leader: Option<AgentId>) -> u32 {
     let sort_key = |id: AgentId| (leader.is_some_and(|leader| id <= leader), id);
-    let before = voters.iter().filter(|voter| Some(**voter) != leader && sort_key(**voter) < sort_key(me));
+    let before = voters
+        .iter()
+        .filter(|voter| Some(**voter) != leader && sort_key(**voter) < sort_key(me));
     u32::try_from(before.count()).unwrap_or(u32::MAX)
 }
 
@@ -168,12 +189,21 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             wait = ElectionDelay::Staggered;
         }
         let membership = RaftMembership::from_stored(&metrics.membership_config);
-        let majority =
-            member.peers.count_responsive(&membership.voters, member.me()) >= membership.majority();
+        let majority = member
+            .peers
+            .count_responsive(&membership.voters, member.me())
+            >= membership.majority();
         if is_leader || !majority || live_leader(&member).is_some() {
             idle_since = Instant::now();
         }
-        let pause = match next_action(&member, &metrics, membership, wait, backoff.factor(), last_leader) {
+        let pause = match next_action(
+            &member,
+            &metrics,
+            membership,
+            wait,
+            backoff.factor(),
+            last_leader,
+        ) {
             ElectionAction::Wait(pause) => pause,
             ElectionAction::Campaign => {
                 campaign(&member).await;
@@ -186,8 +216,13 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 let started = Instant::now();
                 let mut agreed = run_pre_vote(&member, &membership, last_leader).await;
                 // A clone hears no leader either, but must not depose one.
-                if !agreed && idle_since.elapsed() > SKIP_PRE_VOTE_AFTER && member.peers.is_pinged(started) {
-                    tracing::warn!("a majority is reachable but there is no leader, skipping pre-vote");
+                if !agreed
+                    && idle_since.elapsed() > SKIP_PRE_VOTE_AFTER
+                    && member.peers.is_pinged(started)
+                {
+                    tracing::warn!(
+                        "a majority is reachable but there is no leader, skipping pre-vote"
+                    );
                     agreed = true;
                 }
                 // The responses are stale if this member heard from a leader or granted a vote in the
@@ -203,7 +238,12 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 Duration::from_millis(10)
             }
         };
-        if member.stop.run_until_cancelled(sleep(pause)).await.is_none() {
+        if member
+            .stop
+            .run_until_cancelled(sleep(pause))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -226,7 +266,8 @@ fn next_action(
     last_leader: Option<AgentId>,
 ) -> ElectionAction {
     let stopped = matches!(member.status(), RaftStatus::Stopped(_));
-    let idle = metrics.state == ServerState::Leader || stopped || member.is_transferring_leadership();
+    let idle =
+        metrics.state == ServerState::Leader || stopped || member.is_transferring_leadership();
     if idle || !membership.voters.contains(&member.me()) || !member.may_campaign() {
         return ElectionAction::Wait(POLL_INTERVAL);
     }
@@ -239,8 +280,8 @@ fn next_action(
         return ElectionAction::Campaign;
     }
     let rank = election_rank(&membership.voters, member.me(), last_leader);
-    let mut wait =
-        (wait.duration(member.timing, member.leader_lease(), rank) * backoff_factor).min(MAX_ELECTION_DELAY);
+    let mut wait = (wait.duration(member.timing, member.leader_lease(), rank) * backoff_factor)
+        .min(MAX_ELECTION_DELAY);
     if member.context.shutting_down.load(Relaxed) {
         wait += member.timing.shutdown_election_delay();
     }
@@ -270,18 +311,28 @@ async fn run_pre_vote(
     membership: &RaftMembership,
     last_leader: Option<AgentId>,
 ) -> bool {
-    let deadline = member.timing.election_min + member.pool.relay_delay(membership.voters.iter().copied());
+    let deadline =
+        member.timing.election_min + member.pool.relay_delay(membership.voters.iter().copied());
     let heartbeat = member.election_timer.last_heartbeat();
     let may_veto = heartbeat.is_some_and(|at| at.elapsed() < LEADER_VETO_WINDOW);
     let leader = last_leader.filter(|leader| may_veto && *leader != member.me());
-    let others = membership.voters.iter().filter(|voter| **voter != member.me());
+    let others = membership
+        .voters
+        .iter()
+        .filter(|voter| **voter != member.me());
     let mut pending: FuturesUnordered<_> = others
         .map(|voter| async move {
             let response = async {
-                let pong = ping_peer(member, *voter, membership.nodes.get(voter)?, deadline).await?;
+                let pong =
+                    ping_peer(member, *voter, membership.nodes.get(voter)?, deadline).await?;
                 let last_log = serde_json::from_slice(&pong.last_log).ok();
-                let is_live_leader = leader == Some(*voter) && pong.leadership_confirmed == Some(true);
-                Some(PreVoteResponse { sees_leader: !pong.leader.is_empty(), is_live_leader, last_log })
+                let is_live_leader =
+                    leader == Some(*voter) && pong.leadership_confirmed == Some(true);
+                Some(PreVoteResponse {
+                    sees_leader: !pong.leader.is_empty(),
+                    is_live_leader,
+                    last_log,
+                })
             };
             (*voter, response.await)
         })
@@ -304,8 +355,12 @@ async fn run_pre_vote(
             },
             () = &mut timer => break,
         }
-        let objection_deadline =
-            Instant::now() + if awaited.is_some() { LEADER_OBJECTION_TIMEOUT } else { OBJECTION_TIMEOUT };
+        let objection_deadline = Instant::now()
+            + if awaited.is_some() {
+                LEADER_OBJECTION_TIMEOUT
+            } else {
+                OBJECTION_TIMEOUT
+            };
         if agreed(&responses) && objection_deadline < timer.deadline() {
             timer.as_mut().reset(objection_deadline);
         }
@@ -319,12 +374,19 @@ pub(crate) fn live_leader(member: &LocalMember) -> Option<AgentId> {
     let lease = member.leader_lease();
     let metrics = member.raft.metrics();
     let metrics = metrics.borrow();
-    let leader =
-        metrics.current_leader.and_then(agent_id).filter(|leader| !member.trust.is_revoked(*leader))?;
+    let leader = metrics
+        .current_leader
+        .and_then(agent_id)
+        .filter(|leader| !member.trust.is_revoked(*leader))?;
     let fresh = if leader == member.me() {
-        metrics.millis_since_quorum_ack.is_some_and(|millis| u128::from(millis) <= lease.as_millis())
+        metrics
+            .millis_since_quorum_ack
+            .is_some_and(|millis| u128::from(millis) <= lease.as_millis())
     } else {
-        member.election_timer.last_heartbeat().is_some_and(|at| at.elapsed() <= lease)
+        member
+            .election_timer
+            .last_heartbeat()
+            .is_some_and(|at| at.elapsed() <= lease)
     };
     fresh.then_some(leader)
 }
@@ -342,7 +404,11 @@ mod tests {
     }
 
     fn pre_vote_response(sees_leader: bool, last_log: Option<LogId>) -> Option<PreVoteResponse> {
-        Some(PreVoteResponse { sees_leader, is_live_leader: false, last_log })
+        Some(PreVoteResponse {
+            sees_leader,
+            is_live_leader: false,
+            last_log,
+        })
     }
 
     #[test]
@@ -353,7 +419,10 @@ mod tests {
             is_pre_vote_granted(responses, responses.len() + 1, log_id(1, 5))
         };
         assert!(is_pre_vote_granted(&[free, None]));
-        assert!(is_pre_vote_granted(&[free, led]), "one voter that sees a leader cannot block a majority");
+        assert!(
+            is_pre_vote_granted(&[free, led]),
+            "one voter that sees a leader cannot block a majority"
+        );
         assert!(!is_pre_vote_granted(&[led, None]));
         assert!(!is_pre_vote_granted(&[None, None]));
         assert!(!is_pre_vote_granted(&[None]));
@@ -374,21 +443,35 @@ mod tests {
             [1, 1, 1, 2, 2, 4, 8, 16, 16]
         );
         attempts.observe_term(14, true);
-        assert_eq!(backoff_factor(&mut attempts, 900_000), 1, "a jump in the term counts as one attempt");
+        assert_eq!(
+            backoff_factor(&mut attempts, 900_000),
+            1,
+            "a jump in the term counts as one attempt"
+        );
         (0..4).for_each(|_| attempts.record_campaign());
         assert_eq!(attempts.factor(), 4);
     }
 
     #[test]
     fn live_leader_blocks_pre_vote() {
-        let leader =
-            Some(PreVoteResponse { sees_leader: true, is_live_leader: true, last_log: log_id(1, 5) });
-        assert!(!is_pre_vote_granted(&[pre_vote_response(false, log_id(1, 5)), leader], 3, log_id(1, 5)));
+        let leader = Some(PreVoteResponse {
+            sees_leader: true,
+            is_live_leader: true,
+            last_log: log_id(1, 5),
+        });
+        assert!(!is_pre_vote_granted(
+            &[pre_vote_response(false, log_id(1, 5)), leader],
+            3,
+            log_id(1, 5)
+        ));
     }
 
     #[test]
     fn stale_log_fails_pre_vote() {
-        let responses = [pre_vote_response(false, log_id(2, 5)), pre_vote_response(false, None)];
+        let responses = [
+            pre_vote_response(false, log_id(2, 5)),
+            pre_vote_response(false, None),
+        ];
         assert!(!is_pre_vote_granted(&responses, 3, log_id(2, 4)));
         assert!(is_pre_vote_granted(&responses, 3, log_id(2, 5)));
         // Terms are compared before lengths (Raft thesis, section 3.6.1).
@@ -403,12 +486,18 @@ mod tests {
         voters.sort();
         let all: BTreeSet<_> = voters.iter().copied().collect();
         let turns = |leader: Option<AgentId>| {
-            voters.iter().map(|me| election_rank(&all, *me, leader)).collect::<Vec<_>>()
+            voters
+                .iter()
+                .map(|me| election_rank(&all, *me, leader))
+                .collect::<Vec<_>>()
         };
         assert_eq!(turns(None), [0, 1, 2, 3, 4]);
         assert_eq!(turns(Some(voters[4]))[..4], [0, 1, 2, 3]);
         let from_the_second = turns(Some(voters[1]));
-        assert_eq!((from_the_second[0], &from_the_second[2..]), (3, &[0, 1, 2][..]));
+        assert_eq!(
+            (from_the_second[0], &from_the_second[2..]),
+            (3, &[0, 1, 2][..])
+        );
     }
 
     #[test]
@@ -416,10 +505,19 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(7);
         let timing = RaftProfile::Lan.timing();
         let turns: Vec<_> = (0..4)
-            .map(|election_rank| ElectionDelay::Staggered.duration(timing, timing.lease(), election_rank))
+            .map(|election_rank| {
+                ElectionDelay::Staggered.duration(timing, timing.lease(), election_rank)
+            })
             .collect();
-        assert!(turns[0] > timing.lease() && turns[0] < timing.lease() + timing.heartbeat / 2, "{turns:?}");
-        assert!(turns.windows(2).all(|pair| pair[1] - pair[0] == timing.election_stagger()));
+        assert!(
+            turns[0] > timing.lease() && turns[0] < timing.lease() + timing.heartbeat / 2,
+            "{turns:?}"
+        );
+        assert!(
+            turns
+                .windows(2)
+                .all(|pair| pair[1] - pair[0] == timing.election_stagger())
+        );
         let waits: Vec<_> = (0..20)
             .map(|_| ElectionDelay::random(timing, &mut rng).duration(timing, timing.lease(), 0))
             .collect();

@@ -38,7 +38,9 @@ pub(crate) struct SavedConfig {
 /// Returns the saved config, or the empty one if there is none, it is unreadable, or another agent saved it.
 pub(crate) fn read(dir: &Path, me: AgentId) -> SavedConfig {
     let read = fs::read_to_string(dir.join(CONFIG_FILE)).and_then(|text| {
-        let json = text.strip_prefix(&format!("{me}\n")).ok_or(io::ErrorKind::NotFound)?;
+        let json = text
+            .strip_prefix(&format!("{me}\n"))
+            .ok_or(io::ErrorKind::NotFound)?;
         Ok(serde_json::from_str(json)?)
     });
     read.unwrap_or_else(|error| {
@@ -60,7 +62,10 @@ pub(crate) async fn write_on_change(
 ) {
     while let Some(Ok(())) = stop.run_until_cancelled(configs.changed()).await {
         let config = configs.borrow_and_update().clone();
-        let saved = SavedConfig { gateway_keys: trust.signers(), config };
+        let saved = SavedConfig {
+            gateway_keys: trust.signers(),
+            config,
+        };
         let path = dir.join(CONFIG_FILE);
         let write = move || {
             let mut bytes = format!("{me}\n").into_bytes();
@@ -71,7 +76,10 @@ pub(crate) async fn write_on_change(
         let pause = match stop.run_until_cancelled(spawn_blocking(write)).await {
             Some(Ok(Err(error))) => {
                 count_repair("unsaved_config");
-                tracing::warn!(error = &error as &dyn Error, "failed to save the config, retrying");
+                tracing::warn!(
+                    error = &error as &dyn Error,
+                    "failed to save the config, retrying"
+                );
                 configs.mark_changed();
                 RETRY_INTERVAL
             }

@@ -10,7 +10,8 @@ use std::{
 };
 
 use redb::{
-    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, StorageError, TableDefinition,
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, StorageError,
+    TableDefinition,
     backends::{FileBackend, InMemoryBackend},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -61,10 +62,16 @@ pub(crate) enum DiskError {
     #[error("no disk space left for the Raft log")]
     Full(#[source] redb::Error),
     #[error("failed to decode {what} in the Raft log")]
-    Format { what: String, source: serde_json::Error },
+    Format {
+        what: String,
+        source: serde_json::Error,
+    },
     /// The data is well-formed JSON with a structure that this version does not know.
     #[error("{what} was written by a newer version of Warren; upgrade this agent")]
-    NewerVersion { what: String, source: serde_json::Error },
+    NewerVersion {
+        what: String,
+        source: serde_json::Error,
+    },
     #[error("the Raft snapshot is corrupt (checksum mismatch)")]
     ChecksumMismatch,
     #[error("the Raft log has a gap: entry {expected} is missing")]
@@ -170,43 +177,69 @@ pub(super) struct LogHeader {
 impl LogHeader {
     pub(super) fn new(group: GroupId, agent: AgentId, log_id: u64) -> Self {
         let level = FeatureLevel::OLDEST;
-        Self { format: BASE_FORMAT, group, agent, log_id, epoch: 0, resync_term: 0, level }
+        Self {
+            format: BASE_FORMAT,
+            group,
+            agent,
+            log_id,
+            epoch: 0,
+            resync_term: 0,
+            level,
+        }
     }
 
     /// Returns the log's ID and epoch. The epoch is 0 until the log has entries or has adopted an epoch.
     pub(super) fn identity(&self, has_entries: bool) -> LogIdentity {
-        LogIdentity { epoch: self.epoch.max(u64::from(has_entries)), log_id: self.log_id }
+        LogIdentity {
+            epoch: self.epoch.max(u64::from(has_entries)),
+            log_id: self.log_id,
+        }
     }
 
     /// Serializes the header. The format number follows the feature level, so that versions that do not
     /// support the level refuse to open the log.
     pub(super) fn to_json(&self) -> Result<Vec<u8>, DiskError> {
         let format = BASE_FORMAT + self.level.number();
-        to_json(HEADER_KEY, &Self { format, ..self.clone() })
+        to_json(
+            HEADER_KEY,
+            &Self {
+                format,
+                ..self.clone()
+            },
+        )
     }
 }
 
 impl RaftDatabase {
     pub(super) fn open(dir: &Path, path: &Path) -> Result<Self, OpenLogError> {
-        let dir_error = |source| OpenLogError::Directory { path: dir.to_owned(), source };
+        let dir_error = |source| OpenLogError::Directory {
+            path: dir.to_owned(),
+            source,
+        };
         fs::create_dir_all(dir).map_err(dir_error)?;
         let lock_file = acquire_lock_file(dir, path)?;
         let sync_failed = SyncFailedFlag::default();
         let file = path.to_owned();
         let flag = sync_failed.clone();
-        let open = Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
+        let open =
+            Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
         let opened = Self::open_and_create_tables(open, sync_failed);
         // Sync the directory too, or a power loss could drop the new file and the whole log with it.
         // On Windows, the first transaction has already flushed the name along with the file.
         if cfg!(unix) {
             permissions::sync_dir_entry(path).map_err(dir_error)?;
         }
-        opened.map(|disk| Self { _lock: Some(lock_file), ..disk }).map_err(|error| match error {
-            DiskError::Database(redb::Error::DatabaseAlreadyOpen) => {
-                OpenLogError::InUse { path: path.to_owned() }
-            }
-            error => to_open_error(path, error),
-        })
+        opened
+            .map(|disk| Self {
+                _lock: Some(lock_file),
+                ..disk
+            })
+            .map_err(|error| match error {
+                DiskError::Database(redb::Error::DatabaseAlreadyOpen) => OpenLogError::InUse {
+                    path: path.to_owned(),
+                },
+                error => to_open_error(path, error),
+            })
     }
 
     /// Opens a copy of a database file in memory. redb writes to every file that it opens, and must repair
@@ -226,16 +259,27 @@ impl RaftDatabase {
     pub(super) fn with_backend(backend: impl StorageBackend + Clone) -> Result<Self, DiskError> {
         let sync_failed = SyncFailedFlag::default();
         let flag = sync_failed.clone();
-        Self::open_and_create_tables(Box::new(move || open_database(backend.clone(), &flag)), sync_failed)
+        Self::open_and_create_tables(
+            Box::new(move || open_database(backend.clone(), &flag)),
+            sync_failed,
+        )
     }
 
-    fn open_and_create_tables(open: Opener, sync_failed: SyncFailedFlag) -> Result<Self, DiskError> {
+    fn open_and_create_tables(
+        open: Opener,
+        sync_failed: SyncFailedFlag,
+    ) -> Result<Self, DiskError> {
         let db = open().map_err(redb::Error::from)?;
         let txn = begin_transaction(&db)?;
         txn.open_table(LOG_TABLE).map_err(redb::Error::from)?;
         txn.open_table(META_TABLE).map_err(redb::Error::from)?;
         txn.commit().map_err(redb::Error::from)?;
-        Ok(Self { db: Some(db), open, sync_failed, _lock: None })
+        Ok(Self {
+            db: Some(db),
+            open,
+            sync_failed,
+            _lock: None,
+        })
     }
 
     /// Writes the header of a new log, or checks that an existing log has a supported format and belongs to
@@ -247,22 +291,36 @@ impl RaftDatabase {
         me: AgentId,
     ) -> Result<LogHeader, OpenLogError> {
         let open_error = |error| to_open_error(path, error);
-        if let Some(header) = self.read_json::<LogHeader>(HEADER_KEY).map_err(open_error)? {
+        if let Some(header) = self
+            .read_json::<LogHeader>(HEADER_KEY)
+            .map_err(open_error)?
+        {
             if !(BASE_FORMAT..=MAX_FORMAT).contains(&header.format) {
                 let path = path.to_owned();
                 let found = header.format;
-                return Err(OpenLogError::UnsupportedFormat { path, found, supported: MAX_FORMAT });
+                return Err(OpenLogError::UnsupportedFormat {
+                    path,
+                    found,
+                    supported: MAX_FORMAT,
+                });
             }
             if (header.group, header.agent) != (my_group, me) {
                 let agent = header.agent;
                 let group = header.group;
-                return Err(OpenLogError::WrongOwner { path: path.to_owned(), agent, group, me, my_group });
+                return Err(OpenLogError::WrongOwner {
+                    path: path.to_owned(),
+                    agent,
+                    group,
+                    me,
+                    my_group,
+                });
             }
             return Ok(header);
         }
         let header = LogHeader::new(my_group, me, rand::random_range(1..=u64::MAX));
         let bytes = header.to_json().map_err(open_error)?;
-        self.write([WriteOp::Header(bytes)].iter()).map_err(open_error)?;
+        self.write([WriteOp::Header(bytes)].iter())
+            .map_err(open_error)?;
         Ok(header)
     }
 
@@ -277,8 +335,17 @@ impl RaftDatabase {
             let entry: LogEntry = from_json(&format!("entry {index}"), bytes)?;
             log.insert(index, (entry, bytes.len()));
         }
-        let snapshot = match (self.read_raw(SNAPSHOT_META_KEY)?, self.read_raw(SNAPSHOT_DATA_KEY)?) {
-            (Some(meta), Some(data)) => Some(EncodedSnapshot { header: meta, data: data.into() }.verify()?),
+        let snapshot = match (
+            self.read_raw(SNAPSHOT_META_KEY)?,
+            self.read_raw(SNAPSHOT_DATA_KEY)?,
+        ) {
+            (Some(meta), Some(data)) => Some(
+                EncodedSnapshot {
+                    header: meta,
+                    data: data.into(),
+                }
+                .verify()?,
+            ),
             _ => None,
         };
         let purged: Option<LogId> = self.read_json(PURGED_KEY)?;
@@ -286,7 +353,10 @@ impl RaftDatabase {
         if let Some(LogId { index, .. }) = purged
             && snapshot_at < Some(index)
         {
-            return Err(DiskError::MissingSnapshot { purged: index, snapshot: snapshot_at });
+            return Err(DiskError::MissingSnapshot {
+                purged: index,
+                snapshot: snapshot_at,
+            });
         }
         let first = purged.map_or(0, |id| id.index + 1);
         for (expected, (index, (entry, _))) in (first..).zip(&log) {
@@ -298,13 +368,27 @@ impl RaftDatabase {
         let committed = self.read_json(COMMITTED_KEY)?;
         let trust = self.read_json(TRUST_KEY)?.unwrap_or_default();
         let fallback = self.read_json::<GroupState>(FALLBACK_KEY)?.map(Arc::new);
-        Ok(DatabaseContents { vote, purged, committed, log, snapshot, trust, fallback })
+        Ok(DatabaseContents {
+            vote,
+            purged,
+            committed,
+            log,
+            snapshot,
+            trust,
+            fallback,
+        })
     }
 
     /// Applies all operations in one transaction, which is durable when this returns. After
     /// [`DiskError::Full`], they can be retried. After any other error, the disk's contents are unknown.
-    pub(super) fn write<'a>(&mut self, ops: impl Iterator<Item = &'a WriteOp>) -> Result<(), DiskError> {
-        let opened = self.db.take().map_or_else(|| (self.open)().map_err(redb::Error::from), Ok);
+    pub(super) fn write<'a>(
+        &mut self,
+        ops: impl Iterator<Item = &'a WriteOp>,
+    ) -> Result<(), DiskError> {
+        let opened = self
+            .db
+            .take()
+            .map_or_else(|| (self.open)().map_err(redb::Error::from), Ok);
         let written = opened.and_then(|db| commit_ops(&db, ops).map(|()| db));
         match written {
             Ok(db) => {
@@ -332,13 +416,17 @@ impl RaftDatabase {
     }
 
     fn read_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, DiskError> {
-        self.read_raw(key)?.map(|bytes| from_json(key, &bytes)).transpose()
+        self.read_raw(key)?
+            .map(|bytes| from_json(key, &bytes))
+            .transpose()
     }
 }
 
 impl fmt::Debug for RaftDatabase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftDatabase").field("open", &self.db.is_some()).finish_non_exhaustive()
+        f.debug_struct("RaftDatabase")
+            .field("open", &self.db.is_some())
+            .finish_non_exhaustive()
     }
 }
 
@@ -346,18 +434,32 @@ impl fmt::Debug for RaftDatabase {
 pub(super) fn to_open_error(path: &Path, error: DiskError) -> OpenLogError {
     let path = path.to_owned();
     if error.is_corruption() {
-        OpenLogError::Corrupt { path, source: Box::new(error) }
+        OpenLogError::Corrupt {
+            path,
+            source: Box::new(error),
+        }
     } else if error.needs_upgrade() {
-        OpenLogError::NewerVersion { path, source: Box::new(error) }
+        OpenLogError::NewerVersion {
+            path,
+            source: Box::new(error),
+        }
     } else {
-        OpenLogError::Disk { path, source: Box::new(error) }
+        OpenLogError::Disk {
+            path,
+            source: Box::new(error),
+        }
     }
 }
 
 /// Opens the database and verifies the checksum of every page.
-fn open_database(file: impl StorageBackend, sync_failed: &SyncFailedFlag) -> Result<Database, DatabaseError> {
+fn open_database(
+    file: impl StorageBackend,
+    sync_failed: &SyncFailedFlag,
+) -> Result<Database, DatabaseError> {
     let mut builder = Database::builder();
-    builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
+    builder
+        .set_cache_size(CACHE_BYTES)
+        .set_check_integrity_on_open(true);
     builder.create_with_backend(SyncTrackingBackend::new(file, sync_failed.clone()))
 }
 
@@ -366,19 +468,28 @@ fn open_database(file: impl StorageBackend, sync_failed: &SyncFailedFlag) -> Res
 fn open_private_file(path: &Path) -> Result<File, StorageError> {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).write(true).read(true);
-    permissions::with_private_mode(&mut options).open(path).map_err(StorageError::Io)
+    permissions::with_private_mode(&mut options)
+        .open(path)
+        .map_err(StorageError::Io)
 }
 
 /// Locks a separate lock file. redb locks the database file too, but releases that lock whenever a full disk
 /// forces it to reopen.
 fn acquire_lock_file(dir: &Path, path: &Path) -> Result<File, OpenLogError> {
     let mut options = OpenOptions::new();
-    permissions::with_private_mode(&mut options).create(true).append(true);
-    let unusable = |source| OpenLogError::Directory { path: dir.to_owned(), source };
+    permissions::with_private_mode(&mut options)
+        .create(true)
+        .append(true);
+    let unusable = |source| OpenLogError::Directory {
+        path: dir.to_owned(),
+        source,
+    };
     let file = options.open(dir.join(LOCK_FILE)).map_err(unusable)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(OpenLogError::InUse { path: path.to_owned() }),
+        Err(TryLockError::WouldBlock) => Err(OpenLogError::InUse {
+            path: path.to_owned(),
+        }),
         Err(TryLockError::Error(source)) => Err(unusable(source)),
     }
 }
@@ -389,7 +500,10 @@ fn begin_transaction(db: &Database) -> Result<redb::WriteTransaction, redb::Erro
     Ok(txn)
 }
 
-fn commit_ops<'a>(db: &Database, ops: impl Iterator<Item = &'a WriteOp>) -> Result<(), redb::Error> {
+fn commit_ops<'a>(
+    db: &Database,
+    ops: impl Iterator<Item = &'a WriteOp>,
+) -> Result<(), redb::Error> {
     let txn = begin_transaction(db)?;
     {
         let mut log = txn.open_table(LOG_TABLE)?;
@@ -414,7 +528,9 @@ fn commit_ops<'a>(db: &Database, ops: impl Iterator<Item = &'a WriteOp>) -> Resu
                 WriteOp::Committed(log_id) => drop(meta.insert(COMMITTED_KEY, log_id.as_slice())?),
                 WriteOp::Header(header) => drop(meta.insert(HEADER_KEY, header.as_slice())?),
                 WriteOp::Trust(trust) => drop(meta.insert(TRUST_KEY, trust.as_slice())?),
-                WriteOp::Fallback(Some(state)) => drop(meta.insert(FALLBACK_KEY, state.as_slice())?),
+                WriteOp::Fallback(Some(state)) => {
+                    drop(meta.insert(FALLBACK_KEY, state.as_slice())?)
+                }
                 WriteOp::Fallback(None) => drop(meta.remove(FALLBACK_KEY)?),
                 WriteOp::Clear => {
                     log.retain(|_, _| false)?;
@@ -428,17 +544,26 @@ fn commit_ops<'a>(db: &Database, ops: impl Iterator<Item = &'a WriteOp>) -> Resu
 }
 
 fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Returns whether an I/O error means that the file is truncated or is not a database.
 fn is_corrupt_file(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+    matches!(
+        error.kind(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData
+    )
 }
 
 /// Serializes a value as JSON. This fails only because of a bug, and `what` names the value in the error.
 pub(super) fn to_json<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>, DiskError> {
-    serde_json::to_vec(value).map_err(|source| DiskError::Format { what: format!("`{what}`"), source })
+    serde_json::to_vec(value).map_err(|source| DiskError::Format {
+        what: format!("`{what}`"),
+        source,
+    })
 }
 
 pub(super) fn from_json<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, DiskError> {
@@ -464,7 +589,10 @@ mod tests {
         // Simulates a write that found no space.
         disk.db = None;
         let second = RaftDatabase::open(dir.path(), &path);
-        assert!(matches!(second, Err(OpenLogError::InUse { .. })), "{second:?}");
+        assert!(
+            matches!(second, Err(OpenLogError::InUse { .. })),
+            "{second:?}"
+        );
         drop(disk);
         RaftDatabase::open(dir.path(), &path).unwrap();
     }

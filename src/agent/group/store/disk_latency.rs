@@ -19,7 +19,10 @@ pub(crate) struct DiskLatency {
 
 impl DiskLatency {
     pub(crate) fn record_write(&mut self, elapsed: Duration, now: Instant) {
-        if self.last.is_some_and(|last| now.duration_since(last) > SAMPLE_TTL) {
+        if self
+            .last
+            .is_some_and(|last| now.duration_since(last) > SAMPLE_TTL)
+        {
             *self = Self::default();
         }
         self.samples[self.next] = elapsed.min(MAX_LATENCY);
@@ -30,7 +33,10 @@ impl DiskLatency {
     /// Returns the second highest recent latency, which ignores a single outlier. Returns zero without recent
     /// writes.
     pub(crate) fn estimate(&self, now: Instant) -> Duration {
-        if self.last.is_none_or(|last| now.duration_since(last) > SAMPLE_TTL) {
+        if self
+            .last
+            .is_none_or(|last| now.duration_since(last) > SAMPLE_TTL)
+        {
             return Duration::ZERO;
         }
         let mut sorted = self.samples;
@@ -41,9 +47,15 @@ impl DiskLatency {
 
 /// Returns how long a write takes to reach a majority. `own` is the leader's latency, `others` are those of
 /// the other voters, and `majority` includes the leader.
-pub(crate) fn quorum_latency(own: Duration, mut others: Vec<Duration>, majority: usize) -> Duration {
+pub(crate) fn quorum_latency(
+    own: Duration,
+    mut others: Vec<Duration>,
+    majority: usize,
+) -> Duration {
     others.sort_unstable();
-    let needed = majority.checked_sub(2).and_then(|last| others.get(last).copied());
+    let needed = majority
+        .checked_sub(2)
+        .and_then(|last| others.get(last).copied());
     own.max(needed.unwrap_or_default())
 }
 
@@ -61,10 +73,18 @@ mod tests {
         let start = Instant::now();
         latency.record_write(ms(800), start);
         latency.record_write(ms(10), start);
-        assert_eq!(latency.estimate(start), ms(10), "a single outlier is ignored");
+        assert_eq!(
+            latency.estimate(start),
+            ms(10),
+            "a single outlier is ignored"
+        );
         latency.record_write(ms(700), start);
         assert_eq!(latency.estimate(start), ms(700));
-        assert_eq!(latency.estimate(start + SAMPLE_TTL * 2), ms(0), "old samples expire");
+        assert_eq!(
+            latency.estimate(start + SAMPLE_TTL * 2),
+            ms(0),
+            "old samples expire"
+        );
         (0..SAMPLE_COUNT).for_each(|_| latency.record_write(ms(10), start));
         assert_eq!(latency.estimate(start), ms(10));
         (0..2).for_each(|_| latency.record_write(ms(3_600_000), start));
@@ -75,8 +95,15 @@ mod tests {
     fn quorum_latency_ignores_slow_minority() {
         assert_eq!(quorum_latency(ms(5), vec![ms(2_000), ms(7)], 2), ms(7));
         assert_eq!(quorum_latency(ms(5), vec![ms(2_000), ms(900)], 2), ms(900));
-        assert_eq!(quorum_latency(ms(50), vec![ms(1), ms(2)], 2), ms(50), "the leader writes as well");
-        assert_eq!(quorum_latency(ms(5), vec![ms(9), ms(8), ms(1), ms(2)], 3), ms(5));
+        assert_eq!(
+            quorum_latency(ms(50), vec![ms(1), ms(2)], 2),
+            ms(50),
+            "the leader writes as well"
+        );
+        assert_eq!(
+            quorum_latency(ms(5), vec![ms(9), ms(8), ms(1), ms(2)], 3),
+            ms(5)
+        );
         assert_eq!(quorum_latency(ms(5), vec![], 1), ms(5));
     }
 }

@@ -49,7 +49,9 @@ impl<B: StorageBackend> StorageBackend for SyncTrackingBackend<B> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data().inspect_err(|_| self.sync_failed.0.store(true, Relaxed))
+        self.file
+            .sync_data()
+            .inspect_err(|_| self.sync_failed.0.store(true, Relaxed))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -64,7 +66,11 @@ impl<B: StorageBackend> StorageBackend for SyncTrackingBackend<B> {
         self.file.try_lock_range(start, end)
     }
 
-    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+    fn try_lock_shared_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> Result<bool, BackendError> {
         self.file.try_lock_shared_range(start, end)
     }
 

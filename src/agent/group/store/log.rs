@@ -20,7 +20,10 @@ use crate::{
         divergence::contradicts_committed,
         types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
     },
-    trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity, term_check::vote_term},
+    trust::{
+        persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity,
+        term_check::vote_term,
+    },
 };
 
 /// Maximum total size of the entries in one `AppendEntries` RPC, in bytes. A larger entry is sent alone.
@@ -56,10 +59,29 @@ impl LogCache {
 
 impl LogStore {
     pub(super) fn new(loaded: DatabaseContents, header: LogHeader, writer: LogWriter) -> Self {
-        let DatabaseContents { vote, purged, committed, log: entries, trust, fallback, .. } = loaded;
-        let cache =
-            LogCache { entries, purged, vote, committed, header, trust, has_fallback: fallback.is_some() };
-        Self { cache: Arc::new(Mutex::new(cache)), metadata_lock: Arc::default(), writer }
+        let DatabaseContents {
+            vote,
+            purged,
+            committed,
+            log: entries,
+            trust,
+            fallback,
+            ..
+        } = loaded;
+        let cache = LogCache {
+            entries,
+            purged,
+            vote,
+            committed,
+            header,
+            trust,
+            has_fallback: fallback.is_some(),
+        };
+        Self {
+            cache: Arc::new(Mutex::new(cache)),
+            metadata_lock: Arc::default(),
+            writer,
+        }
     }
 
     /// Returns whether this member has ever stored a log entry.
@@ -85,19 +107,32 @@ impl LogStore {
     pub(crate) fn renounce_leadership(&self) {
         let mut cache = self.cache.lock();
         let me = cache.header.agent.number();
-        if let Some(vote) = cache.vote.as_mut().filter(|vote| vote.leader_id().voted_for() == Some(me)) {
+        if let Some(vote) = cache
+            .vote
+            .as_mut()
+            .filter(|vote| vote.leader_id().voted_for() == Some(me))
+        {
             vote.committed = false;
         }
     }
 
     /// Returns whether a leader with `vote` has `entries` that contradict this member's committed ones. A
     /// deposed leader never does, because Raft ignores it.
-    pub(crate) fn has_diverged_from(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> bool {
+    pub(crate) fn has_diverged_from(
+        &self,
+        vote: &Vote,
+        entries: impl IntoIterator<Item = LogId>,
+    ) -> bool {
         let cache = self.cache.lock();
         let is_current = cache.vote.is_none_or(|own| *vote >= own);
-        let Some(committed) = cache.committed.max(cache.purged).filter(|_| is_current) else { return false };
+        let Some(committed) = cache.committed.max(cache.purged).filter(|_| is_current) else {
+            return false;
+        };
         entries.into_iter().any(|theirs| {
-            let own = cache.entries.get(&theirs.index).map(|(entry, _)| entry.log_id);
+            let own = cache
+                .entries
+                .get(&theirs.index)
+                .map(|(entry, _)| entry.log_id);
             contradicts_committed(
                 theirs,
                 committed,
@@ -112,23 +147,33 @@ impl LogStore {
         if epoch <= 1 || self.identity().epoch > 0 {
             return Ok(());
         }
-        self.update_header(|header| LogHeader { epoch, ..header }).await?;
+        self.update_header(|header| LogHeader { epoch, ..header })
+            .await?;
         tracing::info!(epoch, "adopted the group's epoch");
         Ok(())
     }
 
     /// Persists the group's feature level, so that versions that do not support it refuse to open the log.
-    pub(crate) async fn save_feature_level(&self, level: FeatureLevel) -> Result<(), Arc<DiskError>> {
+    pub(crate) async fn save_feature_level(
+        &self,
+        level: FeatureLevel,
+    ) -> Result<(), Arc<DiskError>> {
         if self.cache.lock().header.level >= level {
             return Ok(());
         }
-        self.update_header(|header| LogHeader { level, ..header }).await
+        self.update_header(|header| LogHeader { level, ..header })
+            .await
     }
 
-    async fn update_header(&self, change: impl FnOnce(LogHeader) -> LogHeader) -> Result<(), Arc<DiskError>> {
+    async fn update_header(
+        &self,
+        change: impl FnOnce(LogHeader) -> LogHeader,
+    ) -> Result<(), Arc<DiskError>> {
         let _guard = self.metadata_lock.lock().await;
         let header = change(self.cache.lock().header.clone());
-        self.writer.write_and_sync(WriteOp::Header(header.to_json().map_err(Arc::new)?)).await?;
+        self.writer
+            .write_and_sync(WriteOp::Header(header.to_json().map_err(Arc::new)?))
+            .await?;
         self.cache.lock().header = header;
         Ok(())
     }
@@ -136,7 +181,10 @@ impl LogStore {
     /// Makes all later writes fail, because the leader sent data from a newer version that cannot be decoded.
     /// `what` names that data in the error.
     pub(crate) async fn stop_on_newer_data(&self, what: &str, source: serde_json::Error) {
-        let error = DiskError::NewerVersion { what: what.to_owned(), source };
+        let error = DiskError::NewerVersion {
+            what: what.to_owned(),
+            source,
+        };
         // An error means that the writer has already stopped.
         let _ = self.writer.fail_later_writes(Arc::new(error)).await;
     }
@@ -176,7 +224,11 @@ impl LogStore {
 
     /// Returns the agent that this member last voted for or followed.
     pub(crate) fn voted_for(&self) -> Option<AgentId> {
-        self.cache.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent_id)
+        self.cache
+            .lock()
+            .vote
+            .and_then(|vote| vote.leader_id().voted_for())
+            .and_then(agent_id)
     }
 
     /// Deletes the fallback state from the disk, if it is there.
@@ -191,7 +243,11 @@ impl LogStore {
     /// Returns the ID of the last entry, even if that entry has been compacted.
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
         let cache = self.cache.lock();
-        cache.entries.last_key_value().map(|(_, (entry, _))| entry.log_id).or(cache.purged)
+        cache
+            .entries
+            .last_key_value()
+            .map(|(_, (entry, _))| entry.log_id)
+            .or(cache.purged)
     }
 
     /// Returns the index of the last entry that is known to be committed.
@@ -237,10 +293,20 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: R,
     ) -> Result<Vec<LogEntry>, StorageError> {
-        Ok(self.cache.lock().entries.range(range).map(|(_, (entry, _))| entry.clone()).collect())
+        Ok(self
+            .cache
+            .lock()
+            .entries
+            .range(range)
+            .map(|(_, (entry, _))| entry.clone())
+            .collect())
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<LogEntry>, StorageError> {
         let mut bytes = 0;
         let mut entries = Vec::new();
         for (_, (entry, length)) in self.cache.lock().entries.range(start..end) {
@@ -259,7 +325,10 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
         let last_log_id = self.last_log_id();
-        Ok(LogState { last_purged_log_id: self.cache.lock().purged, last_log_id })
+        Ok(LogState {
+            last_purged_log_id: self.cache.lock().purged,
+            last_log_id,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -269,7 +338,10 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let storage_error = |error| to_storage_error(ErrorSubject::Vote, ErrorVerb::Write, &error);
         let bytes = to_json("vote", vote).map_err(|e| storage_error(Arc::new(e)))?;
-        self.writer.write_and_sync(WriteOp::Vote(bytes)).await.map_err(storage_error)?;
+        self.writer
+            .write_and_sync(WriteOp::Vote(bytes))
+            .await
+            .map_err(storage_error)?;
         self.cache.lock().vote = Some(*vote);
         Ok(())
     }
@@ -280,17 +352,26 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         self.cache.lock().committed = committed;
-        let Some(log_id) = committed else { return Ok(()) };
+        let Some(log_id) = committed else {
+            return Ok(());
+        };
         let storage_error = |error| to_storage_error(ErrorSubject::Store, ErrorVerb::Write, &error);
         let bytes = to_json("committed", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
-        self.writer.write_in_background(WriteOp::Committed(bytes)).await.map_err(storage_error)
+        self.writer
+            .write_in_background(WriteOp::Committed(bytes))
+            .await
+            .map_err(storage_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         Ok(self.cache.lock().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), StorageError>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<Types>,
+    ) -> Result<(), StorageError>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -305,28 +386,45 @@ impl RaftLogStorage<Types> for LogStore {
         }
         let written = read.iter().map(|(index, _)| *index).zip(bytes).collect();
         self.cache.lock().entries.extend(read);
-        self.writer.append(WriteOp::Append(written), callback).await.map_err(storage_error)
+        self.writer
+            .append(WriteOp::Append(written), callback)
+            .await
+            .map_err(storage_error)
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.cache.lock().entries.split_off(&log_id.index);
-        let storage_error =
-            |error: Arc<DiskError>| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
-        self.writer.write_and_sync(WriteOp::Truncate(log_id.index)).await.map_err(storage_error)
+        let storage_error = |error: Arc<DiskError>| {
+            to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error)
+        };
+        self.writer
+            .write_and_sync(WriteOp::Truncate(log_id.index))
+            .await
+            .map_err(storage_error)
     }
 
     /// Deletes the entries up to and including `log_id`. First waits until the snapshot that replaces them is
     /// on disk, because openraft may call this earlier.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let storage_error = |error| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
-        self.writer.wait_for_snapshot(log_id.index).await.map_err(storage_error)?;
+        let storage_error =
+            |error| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
+        self.writer
+            .wait_for_snapshot(log_id.index)
+            .await
+            .map_err(storage_error)?;
         {
             let mut cache = self.cache.lock();
             cache.purged = Some(log_id);
             cache.entries = cache.entries.split_off(&(log_id.index + 1));
         }
         let bytes = to_json("purged", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
-        let purge = WriteOp::Purge { index: log_id.index, log_id: bytes };
-        self.writer.write_and_sync(purge).await.map_err(storage_error)
+        let purge = WriteOp::Purge {
+            index: log_id.index,
+            log_id: bytes,
+        };
+        self.writer
+            .write_and_sync(purge)
+            .await
+            .map_err(storage_error)
     }
 }

@@ -18,7 +18,11 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         let saved = async {
             member.log.save_feature_level(level).await?;
             member.log.save_trust(|| member.trust.persisted()).await?;
-            if member.has_caught_up() { member.log.delete_fallback().await } else { Ok(()) }
+            if member.has_caught_up() {
+                member.log.delete_fallback().await
+            } else {
+                Ok(())
+            }
         };
         // After a failed write, the supervisor restarts the member and reports the cause.
         if !matches!(member.stop.run_until_cancelled(saved).await, Some(Ok(()))) {

@@ -58,7 +58,9 @@ impl StoredRaftState {
 
     /// Returns the highest term that the member has seen.
     pub(crate) fn term(&self) -> u64 {
-        self.vote.map_or(0, |vote| vote.leader_id.term).max(self.last.map_or(0, |last| last.leader_id.term))
+        self.vote
+            .map_or(0, |vote| vote.leader_id.term)
+            .max(self.last.map_or(0, |last| last.leader_id.term))
     }
 }
 
@@ -70,23 +72,46 @@ impl OfflineLog {
         me: AgentId,
     ) -> Result<Self, OpenLogError> {
         let header = disk.init_or_check_header(&path, group, me)?;
-        let mut loaded = disk.load().map_err(|error| database::to_open_error(&path, error))?;
-        let snapshot = loaded.snapshot.as_ref().map(AppliedState::from_snapshot).unwrap_or_default();
-        let last = loaded.log.last_key_value().map(|(_, (entry, _))| entry.log_id).max(loaded.purged);
+        let mut loaded = disk
+            .load()
+            .map_err(|error| database::to_open_error(&path, error))?;
+        let snapshot = loaded
+            .snapshot
+            .as_ref()
+            .map(AppliedState::from_snapshot)
+            .unwrap_or_default();
+        let last = loaded
+            .log
+            .last_key_value()
+            .map(|(_, (entry, _))| entry.log_id)
+            .max(loaded.purged);
         let last = last.max(snapshot.applied);
-        let log = loaded.log.split_off(&snapshot.applied.map_or(0, |id| id.index + 1));
+        let log = loaded
+            .log
+            .split_off(&snapshot.applied.map_or(0, |id| id.index + 1));
         let stored = StoredRaftState {
             identity: header.identity(last.is_some()),
             resync_term: header.resync_term,
             trust: loaded.trust,
             fallback: loaded.fallback,
-            log: log.into_iter().map(|(index, (entry, _))| (index, entry)).collect(),
+            log: log
+                .into_iter()
+                .map(|(index, (entry, _))| (index, entry))
+                .collect(),
             last,
             vote: loaded.vote,
-            committed: loaded.committed.max(snapshot.applied).map_or(0, |id| id.index),
+            committed: loaded
+                .committed
+                .max(snapshot.applied)
+                .map_or(0, |id| id.index),
             snapshot,
         };
-        Ok(Self { path, disk, header, stored })
+        Ok(Self {
+            path,
+            disk,
+            header,
+            stored,
+        })
     }
 
     /// Replaces the log with a snapshot of `state` in `epoch`. This member becomes the only voter, and the
@@ -102,24 +127,43 @@ impl OfflineLog {
         let term = self.stored.term().saturating_add(1);
         let index = self.stored.last.map_or(1, |last| last.index + 1);
         let last = LogId::new(CommittedLeaderId::new(term, me), index);
-        let membership = StoredMembership::new(Some(last), Membership::new(vec![[me].into()], nodes));
-        let header = LogHeader { epoch, resync_term: 0, ..self.header };
+        let membership =
+            StoredMembership::new(Some(last), Membership::new(vec![[me].into()], nodes));
+        let header = LogHeader {
+            epoch,
+            resync_term: 0,
+            ..self.header
+        };
         self.replace_log(&header, trust, || {
             let snapshot = VerifiedSnapshot::from_state(state, Some(last), &membership)?;
             Ok(vec![
                 WriteOp::Vote(to_json("vote", &Vote::new(term, me))?),
                 WriteOp::Snapshot(snapshot.encode()?, Some(index)),
-                WriteOp::Purge { index, log_id: to_json("purged", &last)? },
+                WriteOp::Purge {
+                    index,
+                    log_id: to_json("purged", &last)?,
+                },
                 WriteOp::Committed(to_json("committed", &last)?),
             ])
         })
     }
 
     /// Replaces the log with an empty one that has a new ID, so that the member must join as a learner.
-    pub(crate) fn discard(self, fallback: &GroupState, trust: &PersistedTrust) -> Result<(), OpenLogError> {
+    pub(crate) fn discard(
+        self,
+        fallback: &GroupState,
+        trust: &PersistedTrust,
+    ) -> Result<(), OpenLogError> {
         let log_id = rand::random_range(1..=u64::MAX);
-        let header = LogHeader { log_id, epoch: 0, resync_term: 0, ..self.header };
-        self.replace_log(&header, trust, || Ok(vec![WriteOp::Fallback(Some(to_json("state", fallback)?))]))
+        let header = LogHeader {
+            log_id,
+            epoch: 0,
+            resync_term: 0,
+            ..self.header
+        };
+        self.replace_log(&header, trust, || {
+            Ok(vec![WriteOp::Fallback(Some(to_json("state", fallback)?))])
+        })
     }
 
     /// Deletes all entries, so that the leader of `term` sends its own. The member keeps its vote and its
@@ -130,7 +174,11 @@ impl OfflineLog {
         fallback: &GroupState,
         trust: &PersistedTrust,
     ) -> Result<(), OpenLogError> {
-        let header = LogHeader { epoch: self.stored.identity.epoch, resync_term: term, ..self.header };
+        let header = LogHeader {
+            epoch: self.stored.identity.epoch,
+            resync_term: term,
+            ..self.header
+        };
         let vote = self.stored.vote.unwrap_or_default();
         self.replace_log(&header, trust, || {
             let fallback = WriteOp::Fallback(Some(to_json("state", fallback)?));
@@ -147,7 +195,11 @@ impl OfflineLog {
         let written = contents().and_then(|contents| {
             let header = header.to_json()?;
             let trust = to_json("trust", trust)?;
-            let first = [WriteOp::Clear, WriteOp::Header(header), WriteOp::Trust(trust)];
+            let first = [
+                WriteOp::Clear,
+                WriteOp::Header(header),
+                WriteOp::Trust(trust),
+            ];
             self.disk.write(first.iter().chain(&contents))
         });
         written.map_err(|error| database::to_open_error(&self.path, error))

@@ -34,8 +34,14 @@ struct SnapshotHeader {
 
 impl EncodedSnapshot {
     pub(super) fn new(meta: &SnapshotMeta, data: Bytes) -> Result<Self, DiskError> {
-        let header = SnapshotHeader { meta: meta.clone(), sha256: sha256(&data) };
-        Ok(Self { header: to_json("snapshot", &header)?, data })
+        let header = SnapshotHeader {
+            meta: meta.clone(),
+            sha256: sha256(&data),
+        };
+        Ok(Self {
+            header: to_json("snapshot", &header)?,
+            data,
+        })
     }
 
     pub(super) fn verify(self) -> Result<VerifiedSnapshot, DiskError> {
@@ -44,7 +50,11 @@ impl EncodedSnapshot {
             return Err(DiskError::ChecksumMismatch);
         }
         let state = Arc::new(decode_state(&self.data)?);
-        Ok(VerifiedSnapshot { meta: header.meta, state, data: self.data })
+        Ok(VerifiedSnapshot {
+            meta: header.meta,
+            state,
+            data: self.data,
+        })
     }
 }
 
@@ -55,10 +65,20 @@ impl VerifiedSnapshot {
         applied: Option<LogId>,
         membership: &StoredMembership,
     ) -> Result<Self, DiskError> {
-        let snapshot_id =
-            applied.map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id, id.index));
-        let meta = SnapshotMeta { last_log_id: applied, last_membership: membership.clone(), snapshot_id };
-        Ok(Self { meta, state: state.clone(), data: to_json("state", state.as_ref())?.into() })
+        let snapshot_id = applied.map_or_else(
+            || "empty".to_owned(),
+            |id| format!("{}-{}", id.leader_id, id.index),
+        );
+        let meta = SnapshotMeta {
+            last_log_id: applied,
+            last_membership: membership.clone(),
+            snapshot_id,
+        };
+        Ok(Self {
+            meta,
+            state: state.clone(),
+            data: to_json("state", state.as_ref())?.into(),
+        })
     }
 
     /// Returns the index of the last entry that the snapshot covers.
@@ -71,7 +91,10 @@ impl VerifiedSnapshot {
     }
 
     pub(super) fn to_raft_snapshot(&self) -> RaftSnapshot {
-        RaftSnapshot { meta: self.meta.clone(), snapshot: Box::new(self.data.clone()) }
+        RaftSnapshot {
+            meta: self.meta.clone(),
+            snapshot: Box::new(self.data.clone()),
+        }
     }
 }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, storage::RaftStateMachine,
+    EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder,
+    storage::RaftStateMachine,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -18,8 +19,8 @@ use super::{
     writer::LogWriter,
 };
 use crate::raft::types::{
-    ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership, Types,
-    is_admitted,
+    ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership,
+    Types, is_admitted,
 };
 
 /// The group's state as of the last applied log entry. Applying an entry copies the state only if a reader
@@ -71,9 +72,16 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     pub(super) fn new(snapshot: Option<VerifiedSnapshot>, writer: LogWriter) -> Self {
-        let current = snapshot.as_ref().map(AppliedState::from_snapshot).unwrap_or_default();
+        let current = snapshot
+            .as_ref()
+            .map(AppliedState::from_snapshot)
+            .unwrap_or_default();
         let snapshot = Arc::new(Mutex::new(snapshot));
-        Self { current: Arc::new(watch::Sender::new(current)), snapshot, writer }
+        Self {
+            current: Arc::new(watch::Sender::new(current)),
+            snapshot,
+            writer,
+        }
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<AppliedState> {
@@ -83,9 +91,14 @@ impl StateMachine {
     /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one exists.
     async fn save_snapshot(&self, snapshot: VerifiedSnapshot) -> Result<(), Arc<DiskError>> {
         let saved = snapshot.encode().map_err(Arc::new)?;
-        self.writer.write_and_sync(WriteOp::Snapshot(saved, snapshot.last_index())).await?;
+        self.writer
+            .write_and_sync(WriteOp::Snapshot(saved, snapshot.last_index()))
+            .await?;
         let mut stored = self.snapshot.lock();
-        if stored.as_ref().is_none_or(|stored| stored.last_index() <= snapshot.last_index()) {
+        if stored
+            .as_ref()
+            .is_none_or(|stored| stored.last_index() <= snapshot.last_index())
+        {
             *stored = Some(snapshot);
         }
         Ok(())
@@ -106,33 +119,52 @@ impl RaftStateMachine<Types> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let mut results = Vec::new();
-        self.current
-            .send_modify(|current| results.extend(entries.into_iter().map(|entry| current.apply(entry))));
+        self.current.send_modify(|current| {
+            results.extend(entries.into_iter().map(|entry| current.apply(entry)))
+        });
         Ok(results)
     }
 
     /// Captures the current state. Entries can be applied while the builder works.
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { machine: self.clone(), current: self.current.borrow().clone() }
+        SnapshotBuilder {
+            machine: self.clone(),
+            current: self.current.borrow().clone(),
+        }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Bytes>, StorageError> {
         Ok(Box::default())
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Box<Bytes>) -> Result<(), StorageError> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        data: Box<Bytes>,
+    ) -> Result<(), StorageError> {
         let storage_error = |error| {
-            to_storage_error(ErrorSubject::Snapshot(Some(meta.signature())), ErrorVerb::Write, &error)
+            to_storage_error(
+                ErrorSubject::Snapshot(Some(meta.signature())),
+                ErrorVerb::Write,
+                &error,
+            )
         };
         let state = match decode_state(&data).map_err(Arc::new) {
             Ok(state) => Arc::new(state),
             Err(error) => {
                 // Fail the purge that is already waiting for this snapshot.
-                self.writer.fail_later_writes(error.clone()).await.map_err(storage_error)?;
+                self.writer
+                    .fail_later_writes(error.clone())
+                    .await
+                    .map_err(storage_error)?;
                 return Err(storage_error(error));
             }
         };
-        let installed = VerifiedSnapshot { meta: meta.clone(), state: state.clone(), data: *data };
+        let installed = VerifiedSnapshot {
+            meta: meta.clone(),
+            state: state.clone(),
+            data: *data,
+        };
         self.save_snapshot(installed).await.map_err(storage_error)?;
         self.current.send_replace(AppliedState {
             state,
@@ -157,12 +189,20 @@ pub(crate) struct SnapshotBuilder {
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, StorageError> {
-        let storage_error = |error| to_storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error);
-        let AppliedState { state, applied, membership } = &self.current;
+        let storage_error =
+            |error| to_storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error);
+        let AppliedState {
+            state,
+            applied,
+            membership,
+        } = &self.current;
         let snapshot = VerifiedSnapshot::from_state(state, *applied, membership)
             .map_err(|e| storage_error(Arc::new(e)))?;
         let raft_snapshot = snapshot.to_raft_snapshot();
-        self.machine.save_snapshot(snapshot).await.map_err(storage_error)?;
+        self.machine
+            .save_snapshot(snapshot)
+            .await
+            .map_err(storage_error)?;
         Ok(raft_snapshot)
     }
 }

@@ -31,7 +31,11 @@ impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for TempStoreBuilder {
         let mut disk = RaftDatabase::open(dir.path(), &path).unwrap();
         let header = disk.init_or_check_header(&path, GROUP, ME).unwrap();
         let writer = LogWriter::spawn(disk, Some(u64::MAX)).unwrap();
-        let log = LogStore::new(database::DatabaseContents::default(), header, writer.clone());
+        let log = LogStore::new(
+            database::DatabaseContents::default(),
+            header,
+            writer.clone(),
+        );
         Ok((dir, log, StateMachine::new(None, writer)))
     }
 }
@@ -52,8 +56,15 @@ fn entry(index: u64) -> LogEntry {
         peer_address: "h:1".into(),
         version: "1".into(),
     };
-    let proposal = Proposal { request: RequestId(u128::from(index)), at_ms: index, command };
-    LogEntry { log_id: log_id_at(index), payload: EntryPayload::Normal(proposal) }
+    let proposal = Proposal {
+        request: RequestId(u128::from(index)),
+        at_ms: index,
+        command,
+    };
+    LogEntry {
+        log_id: log_id_at(index),
+        payload: EntryPayload::Normal(proposal),
+    }
 }
 
 /// Opens the store once the previous writer has released the file.
@@ -61,7 +72,9 @@ async fn reopen(dir: &TempDir) -> RaftStore {
     for _ in 0..3_000 {
         match open(dir.path(), GROUP, ME) {
             Ok(store) => return store,
-            Err(OpenLogError::InUse { .. }) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
+            Err(OpenLogError::InUse { .. }) => {
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await
+            }
             Err(other) => panic!("{other}"),
         }
     }
@@ -75,10 +88,20 @@ async fn acknowledged_writes_survive_reopen() {
     assert!(!store.log.has_entries());
     let vote = Vote::new_committed(3, ME.number());
     store.log.save_vote(&vote).await.unwrap();
-    store.log.blocking_append((0..=20).map(entry)).await.unwrap();
+    store
+        .log
+        .blocking_append((0..=20).map(entry))
+        .await
+        .unwrap();
     store.log.truncate(log_id_at(18)).await.unwrap();
     store.state_machine.apply((0..=4).map(entry)).await.unwrap();
-    store.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    store
+        .state_machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
     store.log.purge(log_id_at(4)).await.unwrap();
     store.log.save_committed(Some(log_id_at(10))).await.unwrap();
     drop(store);
@@ -86,9 +109,15 @@ async fn acknowledged_writes_survive_reopen() {
     let mut store = reopen(&dir).await;
     assert!(store.log.has_entries());
     assert_eq!(store.log.read_vote().await.unwrap(), Some(vote));
-    assert_eq!(store.log.read_committed().await.unwrap(), Some(log_id_at(10)));
+    assert_eq!(
+        store.log.read_committed().await.unwrap(),
+        Some(log_id_at(10))
+    );
     let state = store.log.get_log_state().await.unwrap();
-    assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id_at(4)), Some(log_id_at(17))));
+    assert_eq!(
+        (state.last_purged_log_id, state.last_log_id),
+        (Some(log_id_at(4)), Some(log_id_at(17)))
+    );
     let entries = store.log.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, (5..=17).map(entry).collect::<Vec<_>>());
 }
@@ -106,13 +135,29 @@ async fn snapshot_restores_state() {
     store.writer.close().await;
     // Closing releases the file even though the old handles still exist.
     let mut again = open(dir.path(), GROUP, ME).unwrap();
-    assert_eq!(again.state_machine.applied_state().await.unwrap().0, Some(log_id_at(5)));
+    assert_eq!(
+        again.state_machine.applied_state().await.unwrap().0,
+        Some(log_id_at(5))
+    );
     let current = again.state_machine.watch();
     assert_eq!(current.borrow().state.members.len(), 6);
-    let offered = again.state_machine.get_current_snapshot().await.unwrap().unwrap();
-    assert_eq!((offered.meta, offered.snapshot), (taken.meta, taken.snapshot));
+    let offered = again
+        .state_machine
+        .get_current_snapshot()
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (offered.meta, offered.snapshot),
+        (taken.meta, taken.snapshot)
+    );
     // Writes through the old handles fail.
-    let error = store.log.save_vote(&Vote::new(9, 9)).await.unwrap_err().to_string();
+    let error = store
+        .log
+        .save_vote(&Vote::new(9, 9))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("closed"), "{error}");
 }
 
@@ -123,13 +168,27 @@ async fn older_snapshot_does_not_replace_newer() {
     store.state_machine.apply([entry(0)]).await.unwrap();
     let mut old = store.state_machine.get_snapshot_builder().await;
     store.state_machine.apply([entry(1)]).await.unwrap();
-    store.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    store
+        .state_machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
     old.build_snapshot().await.unwrap();
-    let kept = store.state_machine.get_current_snapshot().await.unwrap().unwrap();
+    let kept = store
+        .state_machine
+        .get_current_snapshot()
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(kept.meta.last_log_id, Some(log_id_at(1)));
     store.writer.close().await;
     let mut again = open(dir.path(), GROUP, ME).unwrap();
-    assert_eq!(again.state_machine.applied_state().await.unwrap().0, Some(log_id_at(1)));
+    assert_eq!(
+        again.state_machine.applied_state().await.unwrap().0,
+        Some(log_id_at(1))
+    );
 }
 
 #[tokio::test]
@@ -137,8 +196,14 @@ async fn locked_foreign_or_corrupt_log_is_rejected() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), GROUP, ME).unwrap();
-    assert!(matches!(open(dir.path(), GROUP, ME), Err(OpenLogError::InUse { .. })));
-    let mode = fs::metadata(dir.path().join(DATABASE_FILE)).unwrap().permissions().mode();
+    assert!(matches!(
+        open(dir.path(), GROUP, ME),
+        Err(OpenLogError::InUse { .. })
+    ));
+    let mode = fs::metadata(dir.path().join(DATABASE_FILE))
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600);
     store.writer.close().await;
     let other = AgentId::from_random(9);

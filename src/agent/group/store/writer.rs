@@ -103,14 +103,18 @@ impl LogWriter {
     pub(super) fn spawn(disk: RaftDatabase, snapshot: Option<u64>) -> io::Result<Self> {
         Self::start_with(disk, snapshot, |worker| {
             let (queue, jobs) = mpsc::channel();
-            thread::Builder::new().name("group-log".to_owned()).spawn(move || worker.run(&jobs))?;
+            thread::Builder::new()
+                .name("group-log".to_owned())
+                .spawn(move || worker.run(&jobs))?;
             Ok(JobQueue::Thread(queue))
         })
     }
 
     #[cfg(test)]
     pub(super) fn without_thread(disk: RaftDatabase, snapshot: Option<u64>) -> io::Result<Self> {
-        Self::start_with(disk, snapshot, |worker| Ok(JobQueue::Inline(Arc::new(Mutex::new(Some(worker))))))
+        Self::start_with(disk, snapshot, |worker| {
+            Ok(JobQueue::Inline(Arc::new(Mutex::new(Some(worker)))))
+        })
     }
 
     fn start_with(
@@ -132,20 +136,34 @@ impl LogWriter {
         };
         let queue = start(worker)?;
         let queue_permits = Arc::new(Semaphore::new(MAX_QUEUED_JOBS));
-        Ok(Self { queue, queue_permits, closing, progress, failure, timing })
+        Ok(Self {
+            queue,
+            queue_permits,
+            closing,
+            progress,
+            failure,
+            timing,
+        })
     }
 
     /// Returns why writes are paused or have stopped, if they are.
     pub(crate) fn write_failure(&self) -> Option<Arc<str>> {
         let failure = self.failure.borrow().clone();
-        failure.or_else(|| (self.current_write_duration() > STALL_TIMEOUT).then(|| STALLED_MESSAGE.into()))
+        failure.or_else(|| {
+            (self.current_write_duration() > STALL_TIMEOUT).then(|| STALLED_MESSAGE.into())
+        })
     }
 
     /// Returns the error that has stopped the writer for good, if there is one.
     pub(crate) fn fatal_error(&self) -> Option<Arc<DiskError>> {
         let error = self.progress.borrow().clone().err();
         // The sender is dropped when the file is closed or the thread panics.
-        error.or_else(|| self.progress.has_changed().is_err().then(|| Arc::new(DiskError::Closed)))
+        error.or_else(|| {
+            self.progress
+                .has_changed()
+                .is_err()
+                .then(|| Arc::new(DiskError::Closed))
+        })
     }
 
     /// Makes the next write that finds the disk full fail instead of waiting.
@@ -167,14 +185,18 @@ impl LogWriter {
 
     /// Queues an append, and calls `flushed` once it is durable.
     pub(super) async fn append(&self, op: WriteOp, flushed: LogFlushed<Types>) -> WriteResult {
-        self.enqueue(JobKind::Write(op), Completion::Flushed(flushed)).await
+        self.enqueue(JobKind::Write(op), Completion::Flushed(flushed))
+            .await
     }
 
     /// Queues an operation and waits until it is durable.
     pub(super) async fn write_and_sync(&self, op: WriteOp) -> WriteResult {
         let (reply, outcome) = oneshot::channel();
-        self.enqueue(JobKind::Write(op), Completion::Reply(reply)).await?;
-        outcome.await.unwrap_or_else(|_| Err(Arc::new(DiskError::Closed)))
+        self.enqueue(JobKind::Write(op), Completion::Reply(reply))
+            .await?;
+        outcome
+            .await
+            .unwrap_or_else(|_| Err(Arc::new(DiskError::Closed)))
     }
 
     /// Queues an operation without waiting for it to be written.
@@ -185,20 +207,30 @@ impl LogWriter {
     /// Waits until a snapshot that covers `index` is on disk.
     pub(super) async fn wait_for_snapshot(&self, index: u64) -> WriteResult {
         let mut progress = self.progress.clone();
-        let reached = progress.wait_for(|progress| !matches!(progress, Ok(to) if *to < Some(index))).await;
-        reached.map_err(|_| Arc::new(DiskError::Closed))?.clone().map(drop)
+        let reached = progress
+            .wait_for(|progress| !matches!(progress, Ok(to) if *to < Some(index)))
+            .await;
+        reached
+            .map_err(|_| Arc::new(DiskError::Closed))?
+            .clone()
+            .map(drop)
     }
 
     /// Makes all later writes fail with `error`, which did not come from the disk.
     pub(super) async fn fail_later_writes(&self, error: Arc<DiskError>) -> WriteResult {
-        self.enqueue(JobKind::Fail(error), Completion::Detached).await
+        self.enqueue(JobKind::Fail(error), Completion::Detached)
+            .await
     }
 
     /// Writes the queued jobs and closes the file, so that it can be opened again.
     pub(crate) async fn close(&self) {
         let (reply, outcome) = oneshot::channel();
         self.stop_waiting_for_space();
-        if self.enqueue(JobKind::Close, Completion::Reply(reply)).await.is_ok() {
+        if self
+            .enqueue(JobKind::Close, Completion::Reply(reply))
+            .await
+            .is_ok()
+        {
             // An error means that the thread has ended and the file is closed.
             let _ = outcome.await;
         }
@@ -206,13 +238,19 @@ impl LogWriter {
 
     async fn enqueue(&self, work: JobKind, done: Completion) -> WriteResult {
         let permit = self.queue_permits.clone().acquire_owned().await.ok();
-        let job = WriteJob { work, done, _permit: permit };
+        let job = WriteJob {
+            work,
+            done,
+            _permit: permit,
+        };
         match &self.queue {
             JobQueue::Thread(queue) => queue.send(job).map_err(|_| Arc::new(DiskError::Closed)),
             #[cfg(test)]
             JobQueue::Inline(worker) => {
                 let mut slot = worker.lock();
-                let Some(worker) = slot.as_mut() else { return Err(Arc::new(DiskError::Closed)) };
+                let Some(worker) = slot.as_mut() else {
+                    return Err(Arc::new(DiskError::Closed));
+                };
                 if let Some(closed) = worker.process_batch(vec![job]) {
                     *slot = None;
                     let _ = closed.send(Ok(()));
@@ -254,8 +292,9 @@ impl WriterThread {
                     return;
                 }
             };
-            let batch: Vec<WriteJob> =
-                std::iter::once(first).chain(jobs.try_iter().take(MAX_BATCH_JOBS - 1)).collect();
+            let batch: Vec<WriteJob> = std::iter::once(first)
+                .chain(jobs.try_iter().take(MAX_BATCH_JOBS - 1))
+                .collect();
             if let Some(closed) = self.process_batch(batch) {
                 drop(self);
                 let _ = closed.send(Ok(()));
@@ -280,15 +319,20 @@ impl WriterThread {
                 (JobKind::Close, _) => break,
                 (JobKind::Fail(error), _) => self.record_fatal_error(error),
                 (JobKind::Write(op @ WriteOp::Committed(_)), _) => self.committed = Some(op),
-                (JobKind::Write(WriteOp::Snapshot(_, index)), done) if index < snapshot => waiting.push(done),
+                (JobKind::Write(WriteOp::Snapshot(_, index)), done) if index < snapshot => {
+                    waiting.push(done)
+                }
                 (JobKind::Write(op), done) => {
                     ops.push(op);
                     waiting.push(done);
                 }
             }
         }
-        let outcome =
-            if ops.is_empty() && closing.is_none() { self.check_not_failed() } else { self.write(ops) };
+        let outcome = if ops.is_empty() && closing.is_none() {
+            self.check_not_failed()
+        } else {
+            self.write(ops)
+        };
         for done in waiting {
             match done {
                 Completion::Flushed(flushed) => {
@@ -342,7 +386,10 @@ impl WriterThread {
 
     fn record_fatal_error(&self, error: Arc<DiskError>) {
         let message = format_error_chain(&*error);
-        tracing::error!(error = message, "stopping Raft because the Raft log could not be written");
+        tracing::error!(
+            error = message,
+            "stopping Raft because the Raft log could not be written"
+        );
         self.failure.send_replace(Some(message.into()));
         drop(self.progress.send_replace(Err(error)));
     }
@@ -354,7 +401,10 @@ impl WriterThread {
                 Err(error @ DiskError::Full(_)) => {
                     if self.failure.borrow().is_none() {
                         let message = format_error_chain(&error);
-                        tracing::error!(error = message, "pausing Raft until disk space is available");
+                        tracing::error!(
+                            error = message,
+                            "pausing Raft until disk space is available"
+                        );
                         self.failure.send_replace(Some(message.into()));
                     }
                     match self.closed.recv_timeout(DISK_FULL_RETRY_INTERVAL) {

@@ -18,8 +18,13 @@ use crate::{ProposeError, local_member_state::MAX_CONCURRENT_WRITES};
 /// Proposes a change that member `number` must reject without waiting for the request's deadline.
 async fn expect_early_rejection(cluster: &TestCluster, number: u64, request: u128) -> ProposeError {
     let command = cluster.commit_resource("web");
-    let proposal = cluster.group(number).propose(RequestId(request), command, 100 * TEST_TIMEOUT);
-    timeout(TEST_TIMEOUT, proposal).await.expect("it waits for the deadline").unwrap_err()
+    let proposal = cluster
+        .group(number)
+        .propose(RequestId(request), command, 100 * TEST_TIMEOUT);
+    timeout(TEST_TIMEOUT, proposal)
+        .await
+        .expect("it waits for the deadline")
+        .unwrap_err()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,16 +33,33 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
     assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
     let leader = cluster.leader().await;
     for number in 1..=3 {
-        cluster.wait_for_view(number, "up to date", |view| has_resource(view, "db")).await;
+        cluster
+            .wait_for_view(number, "up to date", |view| has_resource(view, "db"))
+            .await;
     }
-    let others: Vec<_> = cluster.running.keys().copied().filter(|number| *number != leader).collect();
+    let others: Vec<_> = cluster
+        .running
+        .keys()
+        .copied()
+        .filter(|number| *number != leader)
+        .collect();
     let mut addresses = Vec::new();
     for number in &others {
         addresses.push((*number, cluster.stop(*number).await));
     }
     for request in [10, 11] {
         let refused = expect_early_rejection(&cluster, leader, request).await;
-        assert!(matches!(refused, ProposeError::NoQuorum { voters: 3, reachable: 1, .. }), "{refused}");
+        assert!(
+            matches!(
+                refused,
+                ProposeError::NoQuorum {
+                    voters: 3,
+                    reachable: 1,
+                    ..
+                }
+            ),
+            "{refused}"
+        );
         assert!(
             refused
                 .to_string()
@@ -45,7 +67,9 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
             "{refused}"
         );
     }
-    let view = cluster.wait_for_view(leader, "aware", |view| !view.quorum).await;
+    let view = cluster
+        .wait_for_view(leader, "aware", |view| !view.quorum)
+        .await;
     assert!(has_resource(&view, "db"));
 
     // The same holds for a follower that is started alone.
@@ -57,12 +81,21 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
         "committed config is available without a leader"
     );
     let refused = expect_early_rejection(&cluster, number, 12).await;
-    assert!(refused.reason() == "no_quorum" || refused.reason() == "no_leader", "{refused}");
+    assert!(
+        refused.reason() == "no_quorum" || refused.reason() == "no_leader",
+        "{refused}"
+    );
 
     // With a second member back, the group accepts changes again.
     cluster.start_at(leader, address).await;
     cluster.leader().await;
-    assert!(cluster.put_resource(number, 13, "app").await.unwrap().is_ok());
+    assert!(
+        cluster
+            .put_resource(number, 13, "app")
+            .await
+            .unwrap()
+            .is_ok()
+    );
     cluster.shutdown().await;
 }
 
@@ -74,7 +107,9 @@ async fn partitioned_follower_does_not_depose_leader() {
     let term = cluster.group(leader).watch_view().borrow().term;
     let elections = cluster.group(isolated).elections_started();
     cluster.isolate(isolated);
-    cluster.wait_for_view(isolated, "alone", |view| !view.quorum).await;
+    cluster
+        .wait_for_view(isolated, "alone", |view| !view.quorum)
+        .await;
     // Long enough for many election timeouts.
     sleep(Duration::from_secs(3)).await;
     assert_eq!(
@@ -84,8 +119,11 @@ async fn partitioned_follower_does_not_depose_leader() {
     );
     assert!(cluster.put_resource(leader, 1, "db").await.unwrap().is_ok());
     cluster.reconnect(isolated);
-    let view =
-        cluster.wait_for_view(isolated, "up to date", |view| has_resource(view, "db") && view.quorum).await;
+    let view = cluster
+        .wait_for_view(isolated, "up to date", |view| {
+            has_resource(view, "db") && view.quorum
+        })
+        .await;
     // On an overloaded machine, the others may have held an election of their own.
     let undisturbed = (view.term, view.leader) == (term, Some(agent(leader)));
     assert!(
@@ -104,7 +142,11 @@ async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
     let (old, other) = timeout(TEST_TIMEOUT, async {
         loop {
             let old = cluster.leader().await;
-            let other = *cluster.running.keys().find(|number| **number != old).unwrap();
+            let other = *cluster
+                .running
+                .keys()
+                .find(|number| **number != old)
+                .unwrap();
             cluster.isolate(old);
             let refused = cluster.put_resource_once(old, 5, "lost").await.unwrap_err();
             match refused {
@@ -118,10 +160,15 @@ async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
     .unwrap();
     assert_eq!(cluster.put_resource(other, 1, "db").await, Ok(Ok(2)));
     let refused = cluster.put_resource_once(old, 6, "web").await.unwrap_err();
-    assert!(matches!(refused, ProposeError::NoQuorum { sent: false, .. }), "{refused:?}");
+    assert!(
+        matches!(refused, ProposeError::NoQuorum { sent: false, .. }),
+        "{refused:?}"
+    );
     cluster.reconnect(old);
     cluster
-        .wait_for_view(old, "following", |view| has_resource(view, "db") && view.quorum && !view.is_leader())
+        .wait_for_view(old, "following", |view| {
+            has_resource(view, "db") && view.quorum && !view.is_leader()
+        })
         .await;
     // The uncertain request never entered the log, so its ID is still unused.
     assert_eq!(cluster.put_resource(old, 5, "lost").await, Ok(Ok(3)));
@@ -139,13 +186,25 @@ async fn dead_member_can_be_removed_but_quorum_is_protected() {
             view.state.members[&agent(dead)].health.status == HealthState::Down
         })
         .await;
-    let other = *cluster.running.keys().find(|number| **number != leader).unwrap();
+    let other = *cluster
+        .running
+        .keys()
+        .find(|number| **number != leader)
+        .unwrap();
     let refused = cluster.remove(leader, agent(other)).await;
-    assert_eq!(refused, Err(ProposeError::WouldLoseQuorum { voters: 2, reachable: 1 }));
+    assert_eq!(
+        refused,
+        Err(ProposeError::WouldLoseQuorum {
+            voters: 2,
+            reachable: 1
+        })
+    );
     // Through a follower.
     assert!(cluster.remove(other, agent(dead)).await.unwrap().is_ok());
     cluster
-        .wait_for_view(other, "two of two", |view| view.roles.len() == 2 && view.state.members.len() == 2)
+        .wait_for_view(other, "two of two", |view| {
+            view.roles.len() == 2 && view.state.members.len() == 2
+        })
         .await;
     assert!(cluster.put_resource(other, 3, "db").await.unwrap().is_ok());
     cluster.shutdown().await;
@@ -156,12 +215,20 @@ async fn disk_failure_stops_only_that_member() {
     let cluster = TestCluster::with_voters(3).await;
     let broken = cluster.leader().await;
     assert!(cluster.put_resource(broken, 1, "db").await.unwrap().is_ok());
-    cluster.wait_for_view(broken, "up to date", |view| has_resource(view, "db")).await;
+    cluster
+        .wait_for_view(broken, "up to date", |view| has_resource(view, "db"))
+        .await;
     // A directory in place of the lock file keeps the log from being opened again.
     let lock = cluster.dir(broken).join("group.lock");
     std::fs::rename(&lock, lock.with_extension("old")).unwrap();
     std::fs::create_dir(&lock).unwrap();
-    cluster.group(broken).member().unwrap().log.fail_disk().await;
+    cluster
+        .group(broken)
+        .member()
+        .unwrap()
+        .log
+        .fail_disk()
+        .await;
     let stopped = |view: &GroupView| view.conditions.contains(ConditionKind::RaftStopped);
     let last = cluster.wait_for_view(broken, "stopped", stopped).await;
     assert_eq!(
@@ -172,7 +239,11 @@ async fn disk_failure_stops_only_that_member() {
     assert!(has_resource(&last, "db"));
     let failed = cluster.put_resource(broken, 2, "web").await.unwrap_err();
     assert_eq!(failed.reason(), "stopped", "{failed}");
-    let other = *cluster.running.keys().find(|number| **number != broken).unwrap();
+    let other = *cluster
+        .running
+        .keys()
+        .find(|number| **number != broken)
+        .unwrap();
     assert!(cluster.put_resource(other, 2, "web").await.unwrap().is_ok());
     // The broken member still listens, but must not look alive.
     cluster
@@ -181,7 +252,11 @@ async fn disk_failure_stops_only_that_member() {
         })
         .await;
     std::fs::remove_dir(&lock).unwrap();
-    cluster.wait_for_view(broken, "back", |view| has_resource(view, "web") && !stopped(view)).await;
+    cluster
+        .wait_for_view(broken, "back", |view| {
+            has_resource(view, "web") && !stopped(view)
+        })
+        .await;
     cluster.shutdown().await;
 }
 
@@ -189,9 +264,17 @@ async fn disk_failure_stops_only_that_member() {
 async fn member_restarts_after_raft_task_panics() {
     let cluster = TestCluster::with_voters(1).await;
     let member = cluster.group(1).member().unwrap();
-    member.raft.external_request(|_| panic!("injected by the test"));
-    cluster.wait_for_view(1, "stopped", |view| view.conditions.contains(ConditionKind::RaftStopped)).await;
-    cluster.wait_for_view(1, "back", |view| view.quorum && view.conditions.is_empty()).await;
+    member
+        .raft
+        .external_request(|_| panic!("injected by the test"));
+    cluster
+        .wait_for_view(1, "stopped", |view| {
+            view.conditions.contains(ConditionKind::RaftStopped)
+        })
+        .await;
+    cluster
+        .wait_for_view(1, "back", |view| view.quorum && view.conditions.is_empty())
+        .await;
     assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
     cluster.shutdown().await;
 }
@@ -206,10 +289,15 @@ async fn member_starts_with_last_config_on_unwritable_disk() {
     std::fs::create_dir(&lock).unwrap();
     let group = cluster.start_at(1, address).await;
     let view = group.watch_view().borrow().clone();
-    assert!(has_resource(&view, "db") && view.conditions.contains(ConditionKind::RaftStopped), "{view:?}");
+    assert!(
+        has_resource(&view, "db") && view.conditions.contains(ConditionKind::RaftStopped),
+        "{view:?}"
+    );
     assert!(group.has_log(), "it must not bootstrap the group again");
     std::fs::remove_dir(&lock).unwrap();
-    cluster.wait_for_view(1, "back", |view| view.quorum && view.conditions.is_empty()).await;
+    cluster
+        .wait_for_view(1, "back", |view| view.quorum && view.conditions.is_empty())
+        .await;
     assert!(cluster.put_resource(1, 2, "web").await.unwrap().is_ok());
     cluster.shutdown().await;
 }
@@ -218,17 +306,33 @@ async fn member_starts_with_last_config_on_unwritable_disk() {
 async fn leader_that_cannot_send_is_replaced() {
     let cluster = TestCluster::with_voters(3).await;
     let muted = cluster.leader().await;
-    let others: Vec<_> = cluster.running.keys().copied().filter(|number| *number != muted).collect();
+    let others: Vec<_> = cluster
+        .running
+        .keys()
+        .copied()
+        .filter(|number| *number != muted)
+        .collect();
     let term = cluster.group(muted).watch_view().borrow().term;
     for other in &others {
         cluster.block_link(muted, *other);
     }
     // The old leader still receives RPCs, so it learns of its successor.
-    let view =
-        cluster.wait_for_view(muted, "following", |view| view.leader.is_some() && !view.is_leader()).await;
+    let view = cluster
+        .wait_for_view(muted, "following", |view| {
+            view.leader.is_some() && !view.is_leader()
+        })
+        .await;
     assert!(view.term > term);
-    assert!(cluster.put_resource(others[0], 1, "db").await.unwrap().is_ok());
-    cluster.wait_for_view(muted, "up to date", |view| has_resource(view, "db")).await;
+    assert!(
+        cluster
+            .put_resource(others[0], 1, "db")
+            .await
+            .unwrap()
+            .is_ok()
+    );
+    cluster
+        .wait_for_view(muted, "up to date", |view| has_resource(view, "db"))
+        .await;
     cluster.shutdown().await;
 }
 
@@ -240,9 +344,19 @@ async fn member_catches_up_after_each_restart() {
     for round in 1..=3 {
         let address = cluster.stop(restarted).await;
         let name = format!("r{round}");
-        assert!(cluster.put_resource(leader, round, &name).await.unwrap().is_ok());
+        assert!(
+            cluster
+                .put_resource(leader, round, &name)
+                .await
+                .unwrap()
+                .is_ok()
+        );
         cluster.start_at(restarted, address).await;
-        cluster.wait_for_view(restarted, "up to date", |view| has_resource(view, &name) && view.quorum).await;
+        cluster
+            .wait_for_view(restarted, "up to date", |view| {
+                has_resource(view, &name) && view.quorum
+            })
+            .await;
     }
     cluster.shutdown().await;
 }
@@ -255,7 +369,13 @@ async fn burst_of_changes_reaches_raft_a_few_at_a_time() {
     cluster.isolate(cluster.follower().await);
     let burst = (0..60).map(|request| expect_early_rejection(&cluster, leader, request));
     let errors = join_all(burst).await;
-    let appended = errors.iter().filter(|error| error.may_still_be_applied()).count();
-    assert!(appended <= MAX_CONCURRENT_WRITES as usize, "{appended} writes were queued");
+    let appended = errors
+        .iter()
+        .filter(|error| error.may_still_be_applied())
+        .count();
+    assert!(
+        appended <= MAX_CONCURRENT_WRITES as usize,
+        "{appended} writes were queued"
+    );
     cluster.shutdown().await;
 }

@@ -23,21 +23,40 @@ use crate::{
 /// Returns an `AppendEntries` payload with a command that this version does not know.
 fn append_with_unknown_command(leader: AgentId) -> String {
     let command = GroupCommand::Leave { member: leader };
-    let proposal = Proposal { request: RequestId(1), at_ms: 1, command };
+    let proposal = Proposal {
+        request: RequestId(1),
+        at_ms: 1,
+        command,
+    };
     let log_id = LogId::new(CommittedLeaderId::new(9, leader.number()), 99);
     let request = AppendEntriesRequest::<Types> {
         vote: Vote::new_committed(9, leader.number()),
         prev_log_id: None,
-        entries: vec![LogEntry { log_id, payload: EntryPayload::Normal(proposal) }],
+        entries: vec![LogEntry {
+            log_id,
+            payload: EntryPayload::Normal(proposal),
+        }],
         leader_commit: None,
     };
-    serde_json::to_string(&request).unwrap().replace("\"leave\":{", "\"colour\":{")
+    serde_json::to_string(&request)
+        .unwrap()
+        .replace("\"leave\":{", "\"colour\":{")
 }
 
 async fn set_tier(cluster: &TestCluster) -> Result<(), ProposalRejection> {
-    let tier =
-        cluster.commit(Setting::Agent(agent(1), MemberSettings { tier: 1, ..MemberSettings::default() }));
-    cluster.group(2).propose(RequestId(rand::random()), tier, TEST_TIMEOUT).await.unwrap().map(drop)
+    let tier = cluster.commit(Setting::Agent(
+        agent(1),
+        MemberSettings {
+            tier: 1,
+            ..MemberSettings::default()
+        },
+    ));
+    cluster
+        .group(2)
+        .propose(RequestId(rand::random()), tier, TEST_TIMEOUT)
+        .await
+        .unwrap()
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,21 +72,30 @@ async fn features_wait_until_all_members_support_them() {
     );
     let refused = set_tier(&cluster).await;
     assert!(
-        matches!(refused, Err(ProposalRejection::Level { level: FeatureLevel::OLDEST, .. })),
+        matches!(
+            refused,
+            Err(ProposalRejection::Level {
+                level: FeatureLevel::OLDEST,
+                ..
+            })
+        ),
         "{refused:?}"
     );
 
     let address = cluster.stop(1).await;
     cluster.start_at(1, address).await;
-    cluster.wait_for_view(2, "at the newest level", |view| view.state.level == FeatureLevel::NEWEST).await;
+    cluster
+        .wait_for_view(2, "at the newest level", |view| {
+            view.state.level == FeatureLevel::NEWEST
+        })
+        .await;
     assert_eq!(set_tier(&cluster).await, Ok(()));
 
     // An agent that does not support the new level cannot join.
     cluster.tuning.level = FeatureLevel::OLDEST;
     let group = cluster.start(3).await;
     let refused = group.join(&cluster.peers(), TEST_TIMEOUT).await;
-    let names_fix =
-        matches!(&refused, Err(JoinError::Rejected { reason, .. }) if reason.contains("upgrade the agent"));
+    let names_fix = matches!(&refused, Err(JoinError::Rejected { reason, .. }) if reason.contains("upgrade the agent"));
     assert!(names_fix, "{refused:?}");
     cluster.shutdown().await;
 }
@@ -80,16 +108,25 @@ async fn member_stops_with_error_on_unknown_entry() {
     let address = cluster.running[&follower].address.to_string();
     let channel = PlaintextDialer(agent(leader).to_string()).channel(agent(follower), &address);
     let envelope = envelope(cluster.id, agent(leader), agent(follower));
-    let message = v1::RaftMessage { envelope, payload: append_with_unknown_command(agent(leader)).into() };
+    let message = v1::RaftMessage {
+        envelope,
+        payload: append_with_unknown_command(agent(leader)).into(),
+    };
     let refused = PeerClient::new(channel).append(message).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-    let view = cluster.wait_for_view(follower, "stopped", |view| !view.error.is_empty()).await;
+    let view = cluster
+        .wait_for_view(follower, "stopped", |view| !view.error.is_empty())
+        .await;
     assert!(
-        view.error.contains("was written by a newer version of Warren; upgrade this agent"),
+        view.error
+            .contains("was written by a newer version of Warren; upgrade this agent"),
         "{}",
         view.error
     );
-    let asked = cluster.group(leader).propose(RequestId(5), cluster.commit_resource("x"), TEST_TIMEOUT).await;
+    let asked = cluster
+        .group(leader)
+        .propose(RequestId(5), cluster.commit_resource("x"), TEST_TIMEOUT)
+        .await;
     assert!(asked.unwrap().is_ok(), "the other members keep working");
     cluster.shutdown().await;
 }

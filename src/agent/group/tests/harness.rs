@@ -35,7 +35,8 @@ use warren_core::{
 use warren_identity::TokenKey;
 
 use crate::{
-    Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning, store::LogLocation,
+    Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning,
+    store::LogLocation,
 };
 
 /// Timeout for anything that must eventually happen. Generous, because other tests share the machine.
@@ -77,7 +78,11 @@ pub(super) struct PlaintextDialer(pub(super) String);
 impl PeerDialer for PlaintextDialer {
     fn channel(&self, _: AgentId, address: &str) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-        endpoint.user_agent(self.0.clone()).unwrap().connect_timeout(Duration::from_secs(1)).connect_lazy()
+        endpoint
+            .user_agent(self.0.clone())
+            .unwrap()
+            .connect_timeout(Duration::from_secs(1))
+            .connect_lazy()
     }
 }
 
@@ -94,7 +99,9 @@ impl TestCluster {
             blocked_links: Arc::default(),
             reserved_ports: Vec::new(),
             // These members run on real timers, so a stall of a shared disk would cost them their quorum.
-            dirs: tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap(),
+            dirs: tempfile::tempdir_in("/dev/shm")
+                .or_else(|_| tempfile::tempdir())
+                .unwrap(),
         }
     }
 
@@ -106,7 +113,9 @@ impl TestCluster {
             cluster.join(number).await;
         }
         cluster
-            .wait_for_view(1, "all vote", |view| voter_count(view) == usize::try_from(size).unwrap())
+            .wait_for_view(1, "all vote", |view| {
+                voter_count(view) == usize::try_from(size).unwrap()
+            })
             .await;
         cluster
     }
@@ -129,9 +138,14 @@ impl TestCluster {
         let listener = TcpListener::bind(address).await.unwrap();
         let options = self.options(number, address);
         let dialer = Arc::new(PlaintextDialer(agent(number).to_string()));
-        let group = Group::open_at(LogLocation::Directory(self.dir(number)), options, dialer, self.tuning)
-            .await
-            .unwrap();
+        let group = Group::open_at(
+            LogLocation::Directory(self.dir(number)),
+            options,
+            dialer,
+            self.tuning,
+        )
+        .await
+        .unwrap();
         if self.has_gateway {
             group.set_gateway_keys(&[*self.key.verifier().public_key()]);
         }
@@ -139,8 +153,8 @@ impl TestCluster {
         let cut_ways = self.blocked_links.clone();
         let id = self.id;
         let admit = move |mut request: Request<()>| {
-            let caller =
-                caller_from_user_agent(&request, id).ok_or_else(|| Status::unauthenticated("nobody"))?;
+            let caller = caller_from_user_agent(&request, id)
+                .ok_or_else(|| Status::unauthenticated("nobody"))?;
             let cut = cut.lock();
             let is_blocked = cut_ways.lock().contains(&(caller.agent, agent(number)));
             if is_blocked || cut.contains(&caller.agent) || cut.contains(&agent(number)) {
@@ -152,10 +166,21 @@ impl TestCluster {
         let service = InterceptedService::new(group.peer_service(), admit);
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let server = tokio::spawn(async move {
-            Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
+            Server::builder()
+                .add_service(service)
+                .serve_with_incoming(incoming)
+                .await
+                .unwrap();
         });
         self.isolated.lock().remove(&agent(number));
-        self.running.insert(number, RunningMember { group: group.clone(), address, server });
+        self.running.insert(
+            number,
+            RunningMember {
+                group: group.clone(),
+                address,
+                server,
+            },
+        );
         group
     }
 
@@ -178,7 +203,10 @@ impl TestCluster {
     }
 
     pub(super) fn peers(&self) -> Vec<(AgentId, String)> {
-        self.running.iter().map(|(number, running)| (agent(*number), running.address.to_string())).collect()
+        self.running
+            .iter()
+            .map(|(number, running)| (agent(*number), running.address.to_string()))
+            .collect()
     }
 
     pub(super) fn group(&self, number: u64) -> &Group {
@@ -243,22 +271,34 @@ impl TestCluster {
 
     pub(super) async fn follower(&self) -> u64 {
         let leader = self.leader().await;
-        *self.running.keys().find(|number| **number != leader).unwrap()
+        *self
+            .running
+            .keys()
+            .find(|number| **number != leader)
+            .unwrap()
     }
 
     /// Commits a setting as a gateway would, and returns the command that installs the whole config.
     pub(super) fn commit(&self, setting: Setting) -> GroupCommand {
         let mut stored = self.stored.lock();
-        let input =
-            RevisionInput { group: self.id, key: &self.key, ..testing::input_at(stored.revision() + 1) };
+        let input = RevisionInput {
+            group: self.id,
+            key: &self.key,
+            ..testing::input_at(stored.revision() + 1)
+        };
         if let Some(next) = stored.edit(vec![setting], input) {
             *stored = next;
         }
-        GroupCommand::Install { update: stored.update_since(0).unwrap() }
+        GroupCommand::Install {
+            update: stored.update_since(0).unwrap(),
+        }
     }
 
     pub(super) fn commit_resource(&self, name: &str) -> GroupCommand {
-        self.commit(testing::resource(name.parse().unwrap(), Resource::new("db:5432".parse().unwrap())))
+        self.commit(testing::resource(
+            name.parse().unwrap(),
+            Resource::new("db:5432".parse().unwrap()),
+        ))
     }
 
     /// Creates a resource through member `number`, and waits out a temporary loss of quorum.
@@ -277,15 +317,31 @@ impl TestCluster {
         request: u128,
         name: &str,
     ) -> Result<Result<Revision, ProposalRejection>, ProposeError> {
-        let result =
-            self.group(number).propose(RequestId(request), self.commit_resource(name), TEST_TIMEOUT).await?;
+        let result = self
+            .group(number)
+            .propose(RequestId(request), self.commit_resource(name), TEST_TIMEOUT)
+            .await?;
         Ok(result.map(|applied| applied.config.revision))
     }
 
     /// Asks member `number` to remove `leaver` permanently.
-    pub(super) async fn remove(&self, number: u64, leaver: AgentId) -> Result<ProposalResult, ProposeError> {
-        let removal = Signed::new(MemberRemoval { group: self.id, member: leaver }, &self.key);
-        retry_without_quorum(|| self.group(number).remove_member(removal.clone(), TEST_TIMEOUT)).await
+    pub(super) async fn remove(
+        &self,
+        number: u64,
+        leaver: AgentId,
+    ) -> Result<ProposalResult, ProposeError> {
+        let removal = Signed::new(
+            MemberRemoval {
+                group: self.id,
+                member: leaver,
+            },
+            &self.key,
+        );
+        retry_without_quorum(|| {
+            self.group(number)
+                .remove_member(removal.clone(), TEST_TIMEOUT)
+        })
+        .await
     }
 
     pub(super) async fn shutdown(mut self) {
@@ -316,9 +372,15 @@ pub(super) fn caller_from_user_agent(request: &Request<()>, group: GroupId) -> O
 }
 
 pub(super) fn has_resource(view: &GroupView, name: &str) -> bool {
-    view.state.config.resources.contains_key(&name.parse::<Name>().unwrap())
+    view.state
+        .config
+        .resources
+        .contains_key(&name.parse::<Name>().unwrap())
 }
 
 pub(super) fn voter_count(view: &GroupView) -> usize {
-    view.roles.values().filter(|role| **role == MembershipRole::Voter).count()
+    view.roles
+        .values()
+        .filter(|role| **role == MembershipRole::Voter)
+        .count()
 }

@@ -22,10 +22,17 @@ async fn interrupted_demotion_keeps_member() {
     let leader = cluster.leader().await;
     let voter = cluster.follower().await;
     begin_demotion(&cluster, leader, voter).await;
-    let view = cluster.wait_for_view(leader, "past the demotion", |view| voter_count(view) == 2).await;
-    assert_eq!(view.roles.get(&agent(voter)), Some(&MembershipRole::Learner));
+    let view = cluster
+        .wait_for_view(leader, "past the demotion", |view| voter_count(view) == 2)
+        .await;
+    assert_eq!(
+        view.roles.get(&agent(voter)),
+        Some(&MembershipRole::Learner)
+    );
     // The learner is caught up, so it is promoted again.
-    cluster.wait_for_view(voter, "a voter again", |view| voter_count(view) == 3).await;
+    cluster
+        .wait_for_view(voter, "a voter again", |view| voter_count(view) == 3)
+        .await;
     cluster.shutdown().await;
 }
 
@@ -39,7 +46,9 @@ async fn interrupted_demotion_keeps_member_when_another_is_removed() {
     begin_demotion(&cluster, leader, voter).await;
     assert!(cluster.remove(leader, agent(leaver)).await.unwrap().is_ok());
     let gone = |roles: &std::collections::BTreeMap<_, _>| !roles.contains_key(&agent(leaver));
-    let view = cluster.wait_for_view(leader, "without the leaver", |view| gone(&view.roles)).await;
+    let view = cluster
+        .wait_for_view(leader, "without the leaver", |view| gone(&view.roles))
+        .await;
     assert!(view.roles.contains_key(&agent(voter)), "{:?}", view.roles);
     cluster.shutdown().await;
 }

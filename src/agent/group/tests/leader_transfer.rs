@@ -24,16 +24,37 @@ async fn transfer_elects_successor_without_failing_changes() {
         let started = Instant::now();
         let resigning = cluster.group(old).clone();
         // Changes made during the transfer succeed.
-        let (asked, ()) =
-            tokio::join!(cluster.put_resource_once(old, 2, "web"), resigning.transfer_leadership());
+        let (asked, ()) = tokio::join!(
+            cluster.put_resource_once(old, 2, "web"),
+            resigning.transfer_leadership()
+        );
         assert!(asked.unwrap().is_ok());
-        let follower = *cluster.running.keys().find(|number| **number != old).unwrap();
-        assert!(cluster.put_resource_once(follower, 3, "app").await.unwrap().is_ok());
-        println!("{size} members: writable again after {:?}", started.elapsed());
-        let view = cluster.wait_for_view(old, "following", |view| view.quorum && !view.is_leader()).await;
+        let follower = *cluster
+            .running
+            .keys()
+            .find(|number| **number != old)
+            .unwrap();
+        assert!(
+            cluster
+                .put_resource_once(follower, 3, "app")
+                .await
+                .unwrap()
+                .is_ok()
+        );
+        println!(
+            "{size} members: writable again after {:?}",
+            started.elapsed()
+        );
+        let view = cluster
+            .wait_for_view(old, "following", |view| view.quorum && !view.is_leader())
+            .await;
         assert!(view.term > term);
         assert_ne!(view.leader, Some(agent(old)));
-        assert_eq!(cluster.group(old).elections_started(), elections, "the old leader campaigned again");
+        assert_eq!(
+            cluster.group(old).elections_started(),
+            elections,
+            "the old leader campaigned again"
+        );
         cluster.stop(old).await;
         cluster.shutdown().await;
     }
@@ -44,7 +65,11 @@ async fn transfer_without_successor_keeps_group_working() {
     let mut cluster = TestCluster::new();
     cluster.start(1).await.bootstrap().await.unwrap();
     cluster.group(1).transfer_leadership().await;
-    assert_eq!(cluster.put_resource(1, 1, "db").await, Ok(Ok(1)), "it stays the leader until it stops");
+    assert_eq!(
+        cluster.put_resource(1, 1, "db").await,
+        Ok(Ok(1)),
+        "it stays the leader until it stops"
+    );
     let address = cluster.stop(1).await;
     cluster.start_at(1, address).await;
     assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(2)));
@@ -61,8 +86,15 @@ async fn transfer_without_successor_keeps_group_working() {
     for number in 1..=3 {
         cluster.reconnect(number);
     }
-    let other = *cluster.running.keys().find(|number| **number != leader).unwrap();
-    let asked = cluster.group(other).propose(RequestId(5), cluster.commit_resource("x"), TEST_TIMEOUT).await;
+    let other = *cluster
+        .running
+        .keys()
+        .find(|number| **number != leader)
+        .unwrap();
+    let asked = cluster
+        .group(other)
+        .propose(RequestId(5), cluster.commit_resource("x"), TEST_TIMEOUT)
+        .await;
     assert!(asked.is_ok(), "{asked:?}");
     cluster.shutdown().await;
 }
@@ -90,10 +122,24 @@ async fn transfer_skips_stopping_members() {
         cluster.group(leader).transfer_leadership().await;
         left.push(leader);
         // The previous leader still accepts changes, and forwards them to its successor.
-        assert!(cluster.put_resource(leader, request, &format!("r{request}")).await.unwrap().is_ok());
-        let view =
-            cluster.wait_for_view(leader, "led again", |view| view.quorum && view.leader.is_some()).await;
-        assert!(!left[..left.len() - 1].iter().any(|gone| view.leader == Some(agent(*gone))), "{left:?}");
+        assert!(
+            cluster
+                .put_resource(leader, request, &format!("r{request}"))
+                .await
+                .unwrap()
+                .is_ok()
+        );
+        let view = cluster
+            .wait_for_view(leader, "led again", |view| {
+                view.quorum && view.leader.is_some()
+            })
+            .await;
+        assert!(
+            !left[..left.len() - 1]
+                .iter()
+                .any(|gone| view.leader == Some(agent(*gone))),
+            "{left:?}"
+        );
     }
     cluster.shutdown().await;
 }
@@ -105,9 +151,19 @@ async fn transfer_on_follower_changes_nothing() {
     let view = cluster.group(leader).watch_view().borrow().clone();
     let follower = cluster.follower().await;
     cluster.group(follower).transfer_leadership().await;
-    assert!(cluster.put_resource(follower, 1, "db").await.unwrap().is_ok());
+    assert!(
+        cluster
+            .put_resource(follower, 1, "db")
+            .await
+            .unwrap()
+            .is_ok()
+    );
     let after = cluster.group(leader).watch_view().borrow().clone();
-    assert_eq!((after.term, after.leader), (view.term, view.leader), "leadership is unchanged");
+    assert_eq!(
+        (after.term, after.leader),
+        (view.term, view.leader),
+        "leadership is unchanged"
+    );
     cluster.shutdown().await;
 }
 
@@ -122,11 +178,15 @@ async fn concurrent_changes_do_not_block_transfer() {
             .map(|request| {
                 let group = cluster.group(old).clone();
                 // Each of these is a log entry, in whichever order they arrive.
-                let command =
-                    GroupCommand::Declare { member: agent(old), attributes: AgentAttributes::default() };
+                let command = GroupCommand::Declare {
+                    member: agent(old),
+                    attributes: AgentAttributes::default(),
+                };
                 async move {
                     sleep(Duration::from_micros(50) * request).await;
-                    group.propose(RequestId(request.into()), command, TEST_TIMEOUT).await
+                    group
+                        .propose(RequestId(request.into()), command, TEST_TIMEOUT)
+                        .await
                 }
             })
             .collect();
@@ -136,7 +196,10 @@ async fn concurrent_changes_do_not_block_transfer() {
             resigning.transfer_leadership().await;
         });
         println!("{:?}", started.elapsed());
-        assert!(edited.iter().all(|answer| matches!(answer, Ok(Ok(_)))), "{edited:?}");
+        assert!(
+            edited.iter().all(|answer| matches!(answer, Ok(Ok(_)))),
+            "{edited:?}"
+        );
         cluster.shutdown().await;
     }
 }

@@ -10,12 +10,17 @@ use crate::options::Tuning;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_machine_replacement_keeps_quorum() {
     let mut cluster = TestCluster::new();
-    cluster.tuning = Tuning { dead_voter_timeout: Duration::from_millis(500), ..Tuning::default() };
+    cluster.tuning = Tuning {
+        dead_voter_timeout: Duration::from_millis(500),
+        ..Tuning::default()
+    };
     cluster.start(1).await.bootstrap().await.unwrap();
     for number in 2..=3 {
         cluster.join(number).await;
     }
-    cluster.wait_for_view(1, "all vote", |view| voter_count(view) == 3).await;
+    cluster
+        .wait_for_view(1, "all vote", |view| voter_count(view) == 3)
+        .await;
     for old in 1..=3 {
         cluster.join(old + 10).await;
         let new = old + 10;
@@ -25,10 +30,16 @@ async fn rolling_machine_replacement_keeps_quorum() {
             })
             .await;
         cluster.stop(old).await;
-        cluster.wait_for_view(new, "past demoting the dead voter", |view| voter_count(view) == 3).await;
+        cluster
+            .wait_for_view(new, "past demoting the dead voter", |view| {
+                voter_count(view) == 3
+            })
+            .await;
     }
     assert!(cluster.put_resource(12, 1, "db").await.unwrap().is_ok());
-    cluster.wait_for_view(13, "up to date", |view| has_resource(view, "db")).await;
+    cluster
+        .wait_for_view(13, "up to date", |view| has_resource(view, "db"))
+        .await;
     cluster.shutdown().await;
 }
 
@@ -40,6 +51,8 @@ async fn follower_reports_leaders_quorum_loss() {
     for dead in &followers[1..] {
         cluster.stop(*dead).await;
     }
-    cluster.wait_for_view(followers[0], "without a quorum", |view| !view.quorum).await;
+    cluster
+        .wait_for_view(followers[0], "without a quorum", |view| !view.quorum)
+        .await;
     cluster.shutdown().await;
 }

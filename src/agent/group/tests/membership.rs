@@ -17,20 +17,33 @@ async fn single_member_group_keeps_state_across_restart() {
     let mut cluster = TestCluster::new();
     let group = cluster.start(1).await;
     assert!(!group.has_log());
-    let asked = group.propose(RequestId(1), cluster.commit_resource("db"), TEST_TIMEOUT).await;
+    let asked = group
+        .propose(RequestId(1), cluster.commit_resource("db"), TEST_TIMEOUT)
+        .await;
     assert_eq!(asked, Err(ProposeError::NotReady));
     assert_eq!(group.join(&[], TEST_TIMEOUT).await, Err(JoinError::NoPeers));
     group.bootstrap().await.unwrap();
     group.bootstrap().await.unwrap();
     assert!(group.has_log());
-    assert!(group.watch_view().borrow().state.members.contains_key(&agent(1)));
+    assert!(
+        group
+            .watch_view()
+            .borrow()
+            .state
+            .members
+            .contains_key(&agent(1))
+    );
     assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(1)));
-    let view = cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
+    let view = cluster
+        .wait_for_view(1, "leading", |view| view.is_leader() && view.quorum)
+        .await;
     assert_eq!(view.state.members[&agent(1)].name, "member-1");
 
     let address = cluster.stop(1).await;
     assert!(matches!(
-        group.propose(RequestId(3), cluster.commit_resource("db"), TEST_TIMEOUT).await,
+        group
+            .propose(RequestId(3), cluster.commit_resource("db"), TEST_TIMEOUT)
+            .await,
         Err(ProposeError::Stopped(_))
     ));
 
@@ -40,7 +53,9 @@ async fn single_member_group_keeps_state_across_restart() {
         has_resource(&group.watch_view().borrow(), "db"),
         "the last committed config is there before there is a leader"
     );
-    cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
+    cluster
+        .wait_for_view(1, "leading", |view| view.is_leader() && view.quorum)
+        .await;
     // A request ID from before the restart returns its original result.
     assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(1)));
     assert_eq!(cluster.put_resource(1, 4, "web").await, Ok(Ok(2)));
@@ -53,7 +68,9 @@ async fn group_of_three_survives_leader_failure() {
     let follower = cluster.follower().await;
     assert_eq!(cluster.put_resource(follower, 1, "db").await, Ok(Ok(1)));
     for number in 1..=3 {
-        let view = cluster.wait_for_view(number, "up to date", |view| has_resource(view, "db")).await;
+        let view = cluster
+            .wait_for_view(number, "up to date", |view| has_resource(view, "db"))
+            .await;
         assert_eq!(view.state.members.len(), 3);
     }
 
@@ -68,15 +85,19 @@ async fn group_of_three_survives_leader_failure() {
     let other = *cluster.running.keys().last().unwrap();
     cluster
         .wait_for_view(other, "marking the dead member down", |view| {
-            view.state.members[&agent(dead)].health.status == warren_core::group::state::HealthState::Down
+            view.state.members[&agent(dead)].health.status
+                == warren_core::group::state::HealthState::Down
         })
         .await;
 
     cluster.start_at(dead, address).await;
-    cluster.wait_for_view(dead, "caught up", |view| has_resource(view, "web")).await;
+    cluster
+        .wait_for_view(dead, "caught up", |view| has_resource(view, "web"))
+        .await;
     cluster
         .wait_for_view(dead, "marked up again", |view| {
-            view.state.members[&agent(dead)].health.status == warren_core::group::state::HealthState::Up
+            view.state.members[&agent(dead)].health.status
+                == warren_core::group::state::HealthState::Up
         })
         .await;
     assert_eq!(cluster.put_resource(dead, 3, "app").await, Ok(Ok(3)));
@@ -87,14 +108,23 @@ async fn group_of_three_survives_leader_failure() {
 async fn log_is_compacted_by_size_while_a_voter_is_cut_off() {
     const EDITS: u64 = 30;
     let mut cluster = TestCluster::new();
-    cluster.tuning = Tuning { max_log_bytes: 2_000, ..Tuning::default() };
+    cluster.tuning = Tuning {
+        max_log_bytes: 2_000,
+        ..Tuning::default()
+    };
     cluster.start(1).await.bootstrap().await.unwrap();
     cluster.join(2).await;
     cluster.join(3).await;
-    cluster.wait_for_view(1, "all vote", |view| voter_count(view) == 3).await;
+    cluster
+        .wait_for_view(1, "all vote", |view| voter_count(view) == 3)
+        .await;
     cluster.isolate(3);
     for edit in 1..=EDITS {
-        cluster.put_resource(1, edit.into(), &format!("r{edit}")).await.unwrap().unwrap();
+        cluster
+            .put_resource(1, edit.into(), &format!("r{edit}"))
+            .await
+            .unwrap()
+            .unwrap();
     }
     for number in [1, 2] {
         let mut log = cluster.group(number).member().unwrap().log.clone();
@@ -104,17 +134,25 @@ async fn log_is_compacted_by_size_while_a_voter_is_cut_off() {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(TEST_TIMEOUT, compacted).await.expect("the log is compacted");
+        timeout(TEST_TIMEOUT, compacted)
+            .await
+            .expect("the log is compacted");
     }
     cluster.reconnect(3);
-    cluster.wait_for_view(3, "up to date", |view| view.state.revision == EDITS).await;
+    cluster
+        .wait_for_view(3, "up to date", |view| view.state.revision == EDITS)
+        .await;
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_member_gets_snapshot_after_compaction() {
     let mut cluster = TestCluster::new();
-    cluster.tuning = Tuning { snapshot_interval: 20, retained_entries: 2, ..Tuning::default() };
+    cluster.tuning = Tuning {
+        snapshot_interval: 20,
+        retained_entries: 2,
+        ..Tuning::default()
+    };
     cluster.start(1).await.bootstrap().await.unwrap();
     for index in 0..70 {
         let name = format!("r{index}");
@@ -124,18 +162,26 @@ async fn new_member_gets_snapshot_after_compaction() {
         );
     }
     let group = cluster.join(2).await;
-    let view = cluster.wait_for_view(2, "up to date", |view| view.state.revision == 70).await;
-    let original = cluster.wait_for_view(1, "up to date", |view| view.state.revision == 70).await;
+    let view = cluster
+        .wait_for_view(2, "up to date", |view| view.state.revision == 70)
+        .await;
+    let original = cluster
+        .wait_for_view(1, "up to date", |view| view.state.revision == 70)
+        .await;
     assert_eq!(view.state.config, original.state.config);
     drop(group);
     // Both start from their snapshots.
-    cluster.wait_for_view(1, "both vote", |view| voter_count(view) == 2).await;
+    cluster
+        .wait_for_view(1, "both vote", |view| voter_count(view) == 2)
+        .await;
     let addresses = [cluster.stop(2).await, cluster.stop(1).await];
     cluster.start_at(2, addresses[0]).await;
     cluster.start_at(1, addresses[1]).await;
     assert_eq!(cluster.put_resource(2, 100, "after").await, Ok(Ok(71)));
     cluster
-        .wait_for_view(1, "up to date", |view| has_resource(view, "after") && has_resource(view, "r0"))
+        .wait_for_view(1, "up to date", |view| {
+            has_resource(view, "after") && has_resource(view, "r0")
+        })
         .await;
     cluster.shutdown().await;
 }
@@ -156,7 +202,9 @@ async fn moved_member_announces_new_address() {
         })
         .await;
     assert!(cluster.put_resource(leader, 5, "db").await.unwrap().is_ok());
-    cluster.wait_for_view(follower, "up to date", |view| has_resource(view, "db")).await;
+    cluster
+        .wait_for_view(follower, "up to date", |view| has_resource(view, "db"))
+        .await;
     assert_eq!(voter_count(&group.watch_view().borrow()), 3);
     cluster.shutdown().await;
 }
@@ -192,24 +240,56 @@ async fn followers_and_leader_can_be_removed() {
     let follower = cluster.follower().await;
     let answer = cluster.remove(leader, agent(follower)).await;
     assert!(answer.unwrap().is_ok());
-    let without = |view: &GroupView| view.roles.len() == 2 && view.state.members.keys().eq(view.roles.keys());
-    let view = cluster.wait_for_view(leader, "without the leaver", without).await;
+    let without =
+        |view: &GroupView| view.roles.len() == 2 && view.state.members.keys().eq(view.roles.keys());
+    let view = cluster
+        .wait_for_view(leader, "without the leaver", without)
+        .await;
     assert!(!view.roles.contains_key(&agent(follower)));
     cluster.stop(follower).await;
-    assert!(cluster.remove(leader, agent(follower)).await.unwrap().is_ok(), "removal is idempotent");
-    assert_eq!(cluster.group(leader).watch_view().borrow().state.departed, [agent(follower)]);
+    assert!(
+        cluster
+            .remove(leader, agent(follower))
+            .await
+            .unwrap()
+            .is_ok(),
+        "removal is idempotent"
+    );
+    assert_eq!(
+        cluster.group(leader).watch_view().borrow().state.departed,
+        [agent(follower)]
+    );
 
     // The leader leaves. The remaining member leads, and completes the removal.
-    assert!(cluster.group(leader).leave(TEST_TIMEOUT).await.unwrap().is_ok());
-    let last = *cluster.running.keys().find(|number| **number != leader).unwrap();
+    assert!(
+        cluster
+            .group(leader)
+            .leave(TEST_TIMEOUT)
+            .await
+            .unwrap()
+            .is_ok()
+    );
+    let last = *cluster
+        .running
+        .keys()
+        .find(|number| **number != leader)
+        .unwrap();
     let alone = [(agent(last), MembershipRole::Voter)].into();
     let view = cluster
-        .wait_for_view(last, "alone", |view| view.is_leader() && view.quorum && view.roles == alone)
+        .wait_for_view(last, "alone", |view| {
+            view.is_leader() && view.quorum && view.roles == alone
+        })
         .await;
-    assert_eq!(view.state.members.keys().collect::<Vec<_>>(), [&agent(last)]);
+    assert_eq!(
+        view.state.members.keys().collect::<Vec<_>>(),
+        [&agent(last)]
+    );
     assert_eq!(view.state.departed, [agent(follower), agent(leader)]);
     let refused = cluster.group(last).leave(TEST_TIMEOUT).await;
-    assert!(matches!(refused, Err(ProposeError::WouldLoseQuorum { .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(ProposeError::WouldLoseQuorum { .. })),
+        "{refused:?}"
+    );
     assert!(cluster.put_resource(last, 9, "db").await.unwrap().is_ok());
     cluster.shutdown().await;
 }

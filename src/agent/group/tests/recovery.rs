@@ -12,7 +12,9 @@ use warren_core::{
 };
 use warren_identity::TokenKey;
 
-use super::harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
+use super::harness::{
+    PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count,
+};
 use crate::{OpenLogError, Survivor, TrustUpdate, store::DATABASE_FILE};
 
 const LATER_EPOCH: u64 = 1_000_007;
@@ -21,9 +23,20 @@ fn open_survivor(cluster: &TestCluster, number: u64) -> Result<Survivor, OpenLog
     Survivor::open(&cluster.dir(number), cluster.id, agent(number))
 }
 
-fn sign_grant(cluster: &TestCluster, key: &TokenKey, seed: u64, reason: GrantReason) -> SignedGrant {
+fn sign_grant(
+    cluster: &TestCluster,
+    key: &TokenKey,
+    seed: u64,
+    reason: GrantReason,
+) -> SignedGrant {
     Signed::new(
-        EpochGrant { group: cluster.id, epoch: LATER_EPOCH, seed: agent(seed), reason, issued_at_ms: 1 },
+        EpochGrant {
+            group: cluster.id,
+            epoch: LATER_EPOCH,
+            seed: agent(seed),
+            reason,
+            issued_at_ms: 1,
+        },
         key,
     )
 }
@@ -51,7 +64,9 @@ async fn replicate(cluster: &TestCluster, number: u64, name: &str) {
     };
     tokio::time::timeout(TEST_TIMEOUT, created).await.unwrap();
     for number in cluster.running.keys() {
-        cluster.wait_for_view(*number, name, |view| has_resource(view, name)).await;
+        cluster
+            .wait_for_view(*number, name, |view| has_resource(view, name))
+            .await;
     }
 }
 
@@ -65,9 +80,20 @@ async fn member_with_lost_or_corrupt_log_rejoins_as_learner() {
         let address = cluster.stop(number).await;
         start_from(&mut cluster, number, address, database).await;
         assert!(!cluster.group(number).has_log());
-        cluster.group(number).join(&cluster.peers(), TEST_TIMEOUT).await.unwrap();
+        cluster
+            .group(number)
+            .join(&cluster.peers(), TEST_TIMEOUT)
+            .await
+            .unwrap();
         let votes = |view: &GroupView| voter_count(view) == 3 && has_resource(view, "db");
-        assert_ne!(cluster.wait_for_view(number, "a voter again", votes).await.raft.log_id, old_log);
+        assert_ne!(
+            cluster
+                .wait_for_view(number, "a voter again", votes)
+                .await
+                .raft
+                .log_id,
+            old_log
+        );
     }
     replicate(&cluster, 2, "web").await;
     cluster.shutdown().await;
@@ -77,12 +103,20 @@ async fn member_with_lost_or_corrupt_log_rejoins_as_learner() {
 async fn either_of_two_voters_catches_up_after_rollback() {
     let mut cluster = TestCluster::with_voters(2).await;
     for (restores_leader, name) in [(false, "db"), (true, "web")] {
-        let restored = if restores_leader { cluster.leader().await } else { cluster.follower().await };
+        let restored = if restores_leader {
+            cluster.leader().await
+        } else {
+            cluster.follower().await
+        };
         let backup = back_up(&mut cluster, restored).await;
         replicate(&cluster, restored, name).await;
         let address = cluster.stop(restored).await;
         start_from(&mut cluster, restored, address, &backup).await;
-        cluster.wait_for_view(restored, "caught up", |view| has_resource(view, name) && view.quorum).await;
+        cluster
+            .wait_for_view(restored, "caught up", |view| {
+                has_resource(view, name) && view.quorum
+            })
+            .await;
     }
     replicate(&cluster, 1, "app").await;
     cluster.shutdown().await;
@@ -92,25 +126,47 @@ async fn either_of_two_voters_catches_up_after_rollback() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_member_adopts_leaders_log() {
     let mut cluster = TestCluster::with_voters(3).await;
-    let backups = [back_up(&mut cluster, 1).await, back_up(&mut cluster, 2).await];
+    let backups = [
+        back_up(&mut cluster, 1).await,
+        back_up(&mut cluster, 2).await,
+    ];
     replicate(&cluster, 3, "forgotten").await;
     let old_term = cluster.group(3).watch_view().borrow().term;
-    let addresses = [cluster.stop(1).await, cluster.stop(2).await, cluster.stop(3).await];
+    let addresses = [
+        cluster.stop(1).await,
+        cluster.stop(2).await,
+        cluster.stop(3).await,
+    ];
     start_from(&mut cluster, 1, addresses[0], &backups[0]).await;
     start_from(&mut cluster, 2, addresses[1], &backups[1]).await;
     // In a later term, the two win against the third.
-    while cluster.group(cluster.leader().await).watch_view().borrow().term <= old_term + 1 {
+    while cluster
+        .group(cluster.leader().await)
+        .watch_view()
+        .borrow()
+        .term
+        <= old_term + 1
+    {
         back_up(&mut cluster, 1).await;
         back_up(&mut cluster, 2).await;
     }
     replicate(&cluster, 1, "db").await;
     cluster.start_at(3, addresses[2]).await;
-    let view = cluster.wait_for_view(3, "caught up", |view| has_resource(view, "db") && view.quorum).await;
-    assert!(has_resource(&view, "forgotten"), "the gateway has installed it again: {view:?}");
+    let view = cluster
+        .wait_for_view(3, "caught up", |view| {
+            has_resource(view, "db") && view.quorum
+        })
+        .await;
+    assert!(
+        has_resource(&view, "forgotten"),
+        "the gateway has installed it again: {view:?}"
+    );
     let leader = cluster.group(cluster.leader().await).watch_view();
     let has_same_log =
         |view: &GroupView| view.state.request_digest() == leader.borrow().state.request_digest();
-    cluster.wait_for_view(3, "on the leader's log", has_same_log).await;
+    cluster
+        .wait_for_view(3, "on the leader's log", has_same_log)
+        .await;
     cluster.shutdown().await;
 }
 
@@ -119,13 +175,32 @@ async fn survivor_of_two_continues_and_other_rejoins() {
     let mut cluster = TestCluster::with_voters(2).await;
     replicate(&cluster, 1, "db").await;
     let address = cluster.stop(1).await;
-    cluster.wait_for_view(2, "without quorum", |view| !view.quorum && view.raft.voters.len() == 2).await;
-    let grant = Some(sign_grant(&cluster, &cluster.key, 2, GrantReason::QuorumLost));
+    cluster
+        .wait_for_view(2, "without quorum", |view| {
+            !view.quorum && view.raft.voters.len() == 2
+        })
+        .await;
+    let grant = Some(sign_grant(
+        &cluster,
+        &cluster.key,
+        2,
+        GrantReason::QuorumLost,
+    ));
     // Saving the update may race with the restart that it causes.
-    let _ =
-        cluster.group(2).update_trust(&TrustUpdate { grant: grant.clone(), ..TrustUpdate::default() }).await;
-    let view = cluster.wait_for_view(2, "alone", |view| view.quorum && view.epoch == LATER_EPOCH).await;
-    assert_eq!((&view.raft.grant, voter_count(&view), view.roles.len()), (&grant, 1, 2));
+    let _ = cluster
+        .group(2)
+        .update_trust(&TrustUpdate {
+            grant: grant.clone(),
+            ..TrustUpdate::default()
+        })
+        .await;
+    let view = cluster
+        .wait_for_view(2, "alone", |view| view.quorum && view.epoch == LATER_EPOCH)
+        .await;
+    assert_eq!(
+        (&view.raft.grant, voter_count(&view), view.roles.len()),
+        (&grant, 1, 2)
+    );
     replicate(&cluster, 2, "web").await;
 
     // The other member discards its log, and keeps its config until it has a new one, even across a restart.
@@ -139,10 +214,21 @@ async fn survivor_of_two_continues_and_other_rejoins() {
         })
         .await;
     let resyncing = |view: &GroupView| view.conditions.contains(ConditionKind::Resynchronizing);
-    assert!(has_resource(&*cluster.wait_for_view(1, "resynchronizing", resyncing).await, "db"));
+    assert!(has_resource(
+        &*cluster.wait_for_view(1, "resynchronizing", resyncing).await,
+        "db"
+    ));
     cluster.stop(1).await;
-    let view = cluster.start_at(1, address).await.watch_view().borrow().clone();
-    assert!(resyncing(&view) && has_resource(&view, "db") && view.raft.voters.is_empty(), "{view:?}");
+    let view = cluster
+        .start_at(1, address)
+        .await
+        .watch_view()
+        .borrow()
+        .clone();
+    assert!(
+        resyncing(&view) && has_resource(&view, "db") && view.raft.voters.is_empty(),
+        "{view:?}"
+    );
     cluster.unblock_links();
     let votes = |view: &GroupView| voter_count(view) == 2 && view.epoch == LATER_EPOCH;
     let view = cluster.wait_for_view(1, "a voter again", votes).await;
@@ -154,10 +240,27 @@ async fn survivor_of_two_continues_and_other_rejoins() {
 async fn forged_grant_and_grant_for_another_seed_are_ignored() {
     let cluster = TestCluster::with_voters(3).await;
     cluster.isolate(3);
-    cluster.wait_for_view(3, "without quorum", |view| !view.quorum).await;
-    let forged = Some(sign_grant(&cluster, &TokenKey::generate().unwrap(), 3, GrantReason::Admin));
-    for grant in [forged, Some(sign_grant(&cluster, &cluster.key, 2, GrantReason::Admin))] {
-        cluster.group(3).update_trust(&TrustUpdate { grant, ..TrustUpdate::default() }).await.unwrap();
+    cluster
+        .wait_for_view(3, "without quorum", |view| !view.quorum)
+        .await;
+    let forged = Some(sign_grant(
+        &cluster,
+        &TokenKey::generate().unwrap(),
+        3,
+        GrantReason::Admin,
+    ));
+    for grant in [
+        forged,
+        Some(sign_grant(&cluster, &cluster.key, 2, GrantReason::Admin)),
+    ] {
+        cluster
+            .group(3)
+            .update_trust(&TrustUpdate {
+                grant,
+                ..TrustUpdate::default()
+            })
+            .await
+            .unwrap();
     }
     cluster.reconnect(3);
     replicate(&cluster, 3, "db").await;
@@ -178,7 +281,9 @@ async fn members_find_each_other_after_all_addresses_change() {
     replicate(&cluster, 1, "db").await;
     let address = cluster.running[&2].address.to_string();
     cluster
-        .wait_for_view(1, "up to date", |view| view.state.members[&agent(2)].peer_address == address)
+        .wait_for_view(1, "up to date", |view| {
+            view.state.members[&agent(2)].peer_address == address
+        })
         .await;
     cluster.shutdown().await;
 }
@@ -189,21 +294,42 @@ async fn recovery_keeps_state_and_fences_former_members() {
     assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
     for number in 1..=3 {
         cluster
-            .wait_for_view(number, "up to date", |view| has_resource(view, "db") && voter_count(view) == 3)
+            .wait_for_view(number, "up to date", |view| {
+                has_resource(view, "db") && voter_count(view) == 3
+            })
             .await;
     }
-    assert!(matches!(open_survivor(&cluster, 1), Err(OpenLogError::InUse { .. })), "its agent runs");
+    assert!(
+        matches!(open_survivor(&cluster, 1), Err(OpenLogError::InUse { .. })),
+        "its agent runs"
+    );
     let mut addresses = Vec::new();
     for number in 1..=3 {
         addresses.push(cluster.stop(number).await);
     }
-    assert!(matches!(open_survivor(&cluster, 9), Err(OpenLogError::NoLog { .. })));
+    assert!(matches!(
+        open_survivor(&cluster, 9),
+        Err(OpenLogError::NoLog { .. })
+    ));
     let before = open_survivor(&cluster, 1).unwrap();
     let recovery = before.plan().clone();
     let epoch = recovery.next_epoch;
-    assert_eq!((recovery.epoch, epoch / 1_000_000, recovery.revision), (1, 1, 1));
-    assert_eq!((recovery.alone, recovery.voter, recovery.majority()), (false, true, 2));
-    assert_eq!(recovery.members.iter().filter(|member| member.voter).count(), 3);
+    assert_eq!(
+        (recovery.epoch, epoch / 1_000_000, recovery.revision),
+        (1, 1, 1)
+    );
+    assert_eq!(
+        (recovery.alone, recovery.voter, recovery.majority()),
+        (false, true, 2)
+    );
+    assert_eq!(
+        recovery
+            .members
+            .iter()
+            .filter(|member| member.voter)
+            .count(),
+        3
+    );
     // Opening the log changes nothing.
     drop(before);
     assert_eq!(open_survivor(&cluster, 1).unwrap().plan(), &recovery);
@@ -213,30 +339,60 @@ async fn recovery_keeps_state_and_fences_former_members() {
     again.recover().unwrap();
 
     cluster.start_at(1, addresses[0]).await;
-    let alone =
-        |view: &GroupView| view.is_leader() && view.quorum && view.epoch == epoch && voter_count(view) == 1;
+    let alone = |view: &GroupView| {
+        view.is_leader() && view.quorum && view.epoch == epoch && voter_count(view) == 1
+    };
     let view = cluster.wait_for_view(1, "alone", alone).await;
-    assert_eq!((view.state.members.len(), view.roles.len(), view.state.departed.len()), (3, 3, 0));
-    assert_eq!(cluster.put_resource(1, 1, "db").await, Ok(Ok(1)), "request IDs survive the recovery");
+    assert_eq!(
+        (
+            view.state.members.len(),
+            view.roles.len(),
+            view.state.departed.len()
+        ),
+        (3, 3, 0)
+    );
+    assert_eq!(
+        cluster.put_resource(1, 1, "db").await,
+        Ok(Ok(1)),
+        "request IDs survive the recovery"
+    );
     assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(2)));
 
     // The two other members form a majority of the old group. They give it up once they have contacted the
     // new group and the gateway confirms its epoch.
     for number in [2, 3] {
-        cluster.start_at(number, addresses[usize::try_from(number).unwrap() - 1]).await;
+        cluster
+            .start_at(number, addresses[usize::try_from(number).unwrap() - 1])
+            .await;
     }
     for number in [2, 3] {
         // Saving the update may race with the restart that it causes.
-        let _ = cluster.group(number).update_trust(&TrustUpdate { epoch, ..TrustUpdate::default() }).await;
-        cluster.wait_for_view(number, "back", |view| view.epoch == epoch && has_resource(view, "web")).await;
+        let _ = cluster
+            .group(number)
+            .update_trust(&TrustUpdate {
+                epoch,
+                ..TrustUpdate::default()
+            })
+            .await;
+        cluster
+            .wait_for_view(number, "back", |view| {
+                view.epoch == epoch && has_resource(view, "web")
+            })
+            .await;
     }
 
     // New members receive the epoch with the log, and persist it.
     cluster.join(4).await;
-    cluster.wait_for_view(4, "a voter", |view| voter_count(view) == 4 && view.epoch == epoch).await;
+    cluster
+        .wait_for_view(4, "a voter", |view| {
+            voter_count(view) == 4 && view.epoch == epoch
+        })
+        .await;
     let address = cluster.stop(4).await;
     cluster.start_at(4, address).await;
-    cluster.wait_for_view(4, "back", |view| view.quorum && view.epoch == epoch).await;
+    cluster
+        .wait_for_view(4, "back", |view| view.quorum && view.epoch == epoch)
+        .await;
     assert!(cluster.put_resource(4, 4, "app").await.unwrap().is_ok());
     cluster.shutdown().await;
 }
@@ -247,7 +403,8 @@ async fn two_recovered_survivors_get_different_epochs() {
     for number in 1..=3 {
         cluster.stop(number).await;
     }
-    let [one, two] = [1, 2].map(|number| open_survivor(&cluster, number).unwrap().recover().unwrap());
+    let [one, two] =
+        [1, 2].map(|number| open_survivor(&cluster, number).unwrap().recover().unwrap());
     assert_ne!(one.next_epoch, two.next_epoch);
     cluster.shutdown().await;
 }
@@ -260,7 +417,9 @@ async fn survivor_detects_live_voters_before_recovery() {
     let survivor = open_survivor(&cluster, stopped).unwrap();
     let dialer = PlaintextDialer(agent(stopped).to_string());
     cluster.reconnect(stopped);
-    let answering = survivor.responding_voters(&dialer, Duration::from_secs(5)).await;
+    let answering = survivor
+        .responding_voters(&dialer, Duration::from_secs(5))
+        .await;
     assert_eq!(answering.len() + 1, 3, "{answering:?}");
     drop(survivor);
     cluster.shutdown().await;

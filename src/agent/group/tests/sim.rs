@@ -16,7 +16,10 @@
 //!
 //! Other tests cover TLS, the writer thread and the real database file (`store/tests/crash.rs`).
 
-#![allow(clippy::unwrap_in_result, reason = "a simulation that cannot go on has failed")]
+#![allow(
+    clippy::unwrap_in_result,
+    reason = "a simulation that cannot go on has failed"
+)]
 
 mod faults;
 mod gateway;
@@ -75,23 +78,38 @@ fn simulate(seed: u64) -> Result<String, String> {
         gateway: SimGateway::new(),
         relayed: RelayedLinks::default(),
     });
-    let hosts: Vec<_> = (1..=size).map(|number| SimHost::new(number, rng.random(), site.clone())).collect();
+    let hosts: Vec<_> = (1..=size)
+        .map(|number| SimHost::new(number, rng.random(), site.clone()))
+        .collect();
     hosts.iter().for_each(|host| host.add_to(&mut sim));
     if plan == FaultPlan::Relay {
         sim.host(RELAY_HOST, net::run_relay);
     }
-    let mut run = Simulation { sim, site, hosts, next_gateway_poll: Duration::ZERO };
-    run.step_until(Simulation::has_converged).map_err(|error| format!("the group did not form: {error}"))?;
+    let mut run = Simulation {
+        sim,
+        site,
+        hosts,
+        next_gateway_poll: Duration::ZERO,
+    };
+    run.step_until(Simulation::has_converged)
+        .map_err(|error| format!("the group did not form: {error}"))?;
 
     let mut faults = FaultInjector::new(rng, plan, run.site.clone(), run.hosts.clone());
     let summary = run.inject_and_heal(plan, &mut faults);
-    let summary =
-        summary.map_err(|error| format!("{plan:?}: {error}\nfaults: {}", faults.describe_history()))?;
-    Ok(format!("{plan:?} of {size}, {summary}, {} grants", run.site.gateway.grants_issued()))
+    let summary = summary
+        .map_err(|error| format!("{plan:?}: {error}\nfaults: {}", faults.describe_history()))?;
+    Ok(format!(
+        "{plan:?} of {size}, {summary}, {} grants",
+        run.site.gateway.grants_issued()
+    ))
 }
 
 impl Simulation {
-    fn inject_and_heal(&mut self, plan: FaultPlan, faults: &mut FaultInjector) -> Result<String, String> {
+    fn inject_and_heal(
+        &mut self,
+        plan: FaultPlan,
+        faults: &mut FaultInjector,
+    ) -> Result<String, String> {
         let end = self.sim.elapsed() + plan.duration();
         while self.sim.elapsed() < end {
             faults.inject_if_due(&mut self.sim);
@@ -100,15 +118,20 @@ impl Simulation {
         faults.heal_all(&mut self.sim);
         self.site.oracle.record_faults_ended();
         self.step_until(|run| run.site.oracle.has_recovered() && run.has_converged())?;
-        self.site.oracle.check_final_state(&self.hosts[0].view().expect("a running member").state)
+        self.site
+            .oracle
+            .check_final_state(&self.hosts[0].view().expect("a running member").state)
     }
 
     /// Returns whether all members vote, follow one leader in the gateway's epoch and have the same state.
     fn has_converged(&self) -> bool {
-        let Some(first) = self.hosts[0].view() else { return false };
+        let Some(first) = self.hosts[0].view() else {
+            return false;
+        };
         let agrees = |host: &Arc<SimHost>| {
             host.view().is_some_and(|view| {
-                (view.epoch, view.leader, view.applied) == (first.epoch, first.leader, first.applied)
+                (view.epoch, view.leader, view.applied)
+                    == (first.epoch, first.leader, first.applied)
                     && view.quorum
                     && view.conditions.is_empty()
                     && view.raft.voters.len() == self.hosts.len()
@@ -136,7 +159,10 @@ impl Simulation {
         while !holds(self) {
             if self.sim.elapsed() >= end {
                 let hosts: Vec<_> = self.hosts.iter().map(|host| host.describe()).collect();
-                return Err(format!("not settled: {hosts:#?}\n{}", self.site.gateway.describe()));
+                return Err(format!(
+                    "not settled: {hosts:#?}\n{}",
+                    self.site.gateway.describe()
+                ));
             }
             self.step()?;
         }
@@ -150,7 +176,9 @@ fn run_seed(seed: u64) -> bool {
     match &result {
         Ok(summary) => println!("seed {seed}: {summary}"),
         Err(report) => {
-            println!("seed {seed} FAILED: {report}\nagain: WARREN_SIM_FROM={seed} WARREN_SIM_SEEDS=1")
+            println!(
+                "seed {seed} FAILED: {report}\nagain: WARREN_SIM_FROM={seed} WARREN_SIM_SEEDS=1"
+            )
         }
     }
     result.is_ok()
@@ -162,9 +190,16 @@ fn random_faults_preserve_safety_and_liveness() {
     let seeds = env_number("WARREN_SIM_SEEDS", SEEDS);
     let threads = env_number("WARREN_SIM_THREADS", 2);
     let run_share = move |share: u64| {
-        (from..from + seeds).filter(|seed| seed % threads == share && !run_seed(*seed)).collect::<Vec<_>>()
+        (from..from + seeds)
+            .filter(|seed| seed % threads == share && !run_seed(*seed))
+            .collect::<Vec<_>>()
     };
-    let shares: Vec<_> = (0..threads).map(|share| std::thread::spawn(move || run_share(share))).collect();
-    let failed: Vec<_> = shares.into_iter().flat_map(|share| share.join().unwrap()).collect();
+    let shares: Vec<_> = (0..threads)
+        .map(|share| std::thread::spawn(move || run_share(share)))
+        .collect();
+    let failed: Vec<_> = shares
+        .into_iter()
+        .flat_map(|share| share.join().unwrap())
+        .collect();
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }

@@ -10,7 +10,9 @@ use std::{
 
 use openraft::{
     CommittedLeaderId, EntryPayload, Membership,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    raft::{
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    },
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -23,8 +25,8 @@ use warren_core::{
             testing::{self, TestKey},
         },
         state::{
-            FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState, Proposal,
-            RequestId,
+            FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState,
+            Proposal, RequestId,
         },
     },
     id::{AgentId, GroupId},
@@ -38,8 +40,10 @@ use crate::{
     },
 };
 
-const BASELINE: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../../cluster-tests/upgrade/baseline/raft-messages.json");
+const BASELINE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../../cluster-tests/upgrade/baseline/raft-messages.json"
+);
 const MEMBER: AgentId = AgentId::from_random(2);
 
 /// An encoded message, and a function that decodes and re-encodes messages of its type.
@@ -53,14 +57,29 @@ struct Sample {
 fn raft_messages_are_unchanged() {
     let samples = samples();
     if env::var_os("WARREN_REPIN").is_some() {
-        let current: Value = samples.iter().map(|sample| (sample.name, sample.encoded.clone())).collect();
+        let current: Value = samples
+            .iter()
+            .map(|sample| (sample.name, sample.encoded.clone()))
+            .collect();
         fs::write(BASELINE, format!("{current:#}\n")).unwrap();
     }
     let baseline: Value = serde_json::from_slice(&fs::read(BASELINE).unwrap()).unwrap();
-    for Sample { name, encoded, round_trip } in samples {
+    for Sample {
+        name,
+        encoded,
+        round_trip,
+    } in samples
+    {
         let stored = &baseline[name];
-        assert_eq!(&encoded, stored, "the encoding of {name} changed; see cluster-tests/upgrade/README.md");
-        assert_eq!(&round_trip(stored).unwrap(), stored, "decoding {name} loses information");
+        assert_eq!(
+            &encoded, stored,
+            "the encoding of {name} changed; see cluster-tests/upgrade/README.md"
+        );
+        assert_eq!(
+            &round_trip(stored).unwrap(),
+            stored,
+            "decoding {name} loses information"
+        );
     }
 }
 
@@ -70,13 +89,23 @@ fn samples() -> Vec<Sample> {
     let log_id = |index| LogId::new(CommittedLeaderId::new(1, id), index);
     let vote = Vote::new_committed(1, id);
     let last_log_id = Some(log_id(1));
-    let node = RaftNode { address: "10.0.0.1:7000".into(), name: "agent-1".into(), log_id: 3 };
+    let node = RaftNode {
+        address: "10.0.0.1:7000".into(),
+        name: "agent-1".into(),
+        log_id: 3,
+    };
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
 
-    let payloads = [EntryPayload::Blank, EntryPayload::Membership(membership.clone())]
-        .into_iter()
-        .chain(proposals.iter().cloned().map(EntryPayload::Normal));
-    let entries = payloads.zip(2..).map(|(payload, index)| LogEntry { log_id: log_id(index), payload });
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Membership(membership.clone()),
+    ]
+    .into_iter()
+    .chain(proposals.iter().cloned().map(EntryPayload::Normal));
+    let entries = payloads.zip(2..).map(|(payload, index)| LogEntry {
+        log_id: log_id(index),
+        payload,
+    });
     let append = AppendEntriesRequest::<Types> {
         vote,
         prev_log_id: last_log_id,
@@ -91,20 +120,41 @@ fn samples() -> Vec<Sample> {
     ];
 
     let mut state = GroupState::default();
-    let leader_responses: Vec<_> = proposals.iter().map(|proposal| state.apply(proposal)).collect();
+    let leader_responses: Vec<_> = proposals
+        .iter()
+        .map(|proposal| state.apply(proposal))
+        .collect();
     let remove = LeaderRequest::Remove(Signed::new(
-        MemberRemoval { group: GroupId::from_random(1), member: MEMBER },
+        MemberRemoval {
+            group: GroupId::from_random(1),
+            member: MEMBER,
+        },
         &TestKey,
     ));
-    let leader_requests = [LeaderRequest::Propose(proposals[0].clone()), remove, LeaderRequest::Leave];
+    let leader_requests = [
+        LeaderRequest::Propose(proposals[0].clone()),
+        remove,
+        LeaderRequest::Leave,
+    ];
 
     let last_membership = StoredMembership::new(last_log_id, membership);
-    let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: "1".into() };
+    let meta = SnapshotMeta {
+        last_log_id,
+        last_membership,
+        snapshot_id: "1".into(),
+    };
     vec![
         sample("append_request", &append),
         sample("append_responses", &append_responses),
         sample("vote_request", &VoteRequest { vote, last_log_id }),
-        sample("vote_response", &VoteResponse { vote, vote_granted: true, last_log_id }),
+        sample(
+            "vote_response",
+            &VoteResponse {
+                vote,
+                vote_granted: true,
+                last_log_id,
+            },
+        ),
         sample("snapshot_header", &InstallSnapshotHeader { vote, meta }),
         sample("snapshot_state", &state),
         sample("snapshot_response", &SnapshotResponse { vote }),
@@ -126,9 +176,15 @@ fn proposals() -> Vec<Proposal> {
     let mut config = SignedConfig::default();
     let mut install = |setting| {
         config = testing::edited(&config, vec![setting]);
-        GroupCommand::Install { update: config.update_since(config.revision() - 1).unwrap() }
+        GroupCommand::Install {
+            update: config.update_since(config.revision() - 1).unwrap(),
+        }
     };
-    let secret = StoredSecret { text: "ciphertext".into(), author: "ann".into(), at_ms: 1 };
+    let secret = StoredSecret {
+        text: "ciphertext".into(),
+        author: "ann".into(),
+        at_ms: 1,
+    };
     let name = || "db".parse().unwrap();
     let resource = |target| serde_json::from_value(json!({ "target": target })).unwrap();
     let health = HealthChange {
@@ -143,20 +199,40 @@ fn proposals() -> Vec<Proposal> {
     let commands = [
         join(member),
         join(departed),
-        install(Setting::resource(name(), resource("db.corp:5432"), ":5000".parse().unwrap())),
+        install(Setting::resource(
+            name(),
+            resource("db.corp:5432"),
+            ":5000".parse().unwrap(),
+        )),
         install(Setting::Resource(name(), None)),
         install(testing::resource(name(), resource("db.corp:5433"))),
         install(Setting::Agent(
             member,
-            MemberSettings { admin_state: MemberAdminState::Draining, weight: 50, tier: 0 },
+            MemberSettings {
+                admin_state: MemberAdminState::Draining,
+                weight: 50,
+                tier: 0,
+            },
         )),
         install(Setting::Secret(name(), Some(secret.into()))),
         install(Setting::Bandwidth("5Mbit".parse().unwrap())),
-        install(Setting::Destinations(serde_json::from_value(json!({ "deny": ["10.0.0.0/8"] })).unwrap())),
-        GroupCommand::Declare { member, attributes: Default::default() },
-        GroupCommand::Pause { member, notice: pauses.notice().clone() },
-        GroupCommand::Health { changes: vec![health] },
-        GroupCommand::Level { level: FeatureLevel::OLDEST },
+        install(Setting::Destinations(
+            serde_json::from_value(json!({ "deny": ["10.0.0.0/8"] })).unwrap(),
+        )),
+        GroupCommand::Declare {
+            member,
+            attributes: Default::default(),
+        },
+        GroupCommand::Pause {
+            member,
+            notice: pauses.notice().clone(),
+        },
+        GroupCommand::Health {
+            changes: vec![health],
+        },
+        GroupCommand::Level {
+            level: FeatureLevel::OLDEST,
+        },
         GroupCommand::Leave { member: departed },
     ];
     let proposal = |(command, number): (GroupCommand, u64)| Proposal {

@@ -26,11 +26,16 @@ pub(crate) fn authorize_request(
     group: GroupId,
     gateway: &impl VerifyingKey,
 ) -> Result<(), ProposalRejection> {
-    let require_signature =
-        |is_valid: bool| is_valid.then_some(()).ok_or(ProposalRejection::BadGatewaySignature);
+    let require_signature = |is_valid: bool| {
+        is_valid
+            .then_some(())
+            .ok_or(ProposalRejection::BadGatewaySignature)
+    };
     let is_permitted = match request {
         LeaderRequest::Leave => true,
-        LeaderRequest::Remove(removal) => return require_signature(removal.is_valid(group, gateway)),
+        LeaderRequest::Remove(removal) => {
+            return require_signature(removal.is_valid(group, gateway));
+        }
         LeaderRequest::Propose(proposal) => match &proposal.command {
             GroupCommand::Install { update } => {
                 require_signature(update.head.is_valid(group, gateway))?;
@@ -38,7 +43,11 @@ pub(crate) fn authorize_request(
                 let has_plaintext = update.entries.iter().any(|entry| {
                     matches!(&entry.setting, Setting::Secret(_, Some(secret)) if SealedSecret::parse(&secret.text).is_err())
                 });
-                return if has_plaintext { Err(ProposalRejection::SecretNotSealed) } else { Ok(()) };
+                return if has_plaintext {
+                    Err(ProposalRejection::SecretNotSealed)
+                } else {
+                    Ok(())
+                };
             }
             // An agent reports only its own probe results. Member health comes from the leader.
             GroupCommand::Health { changes } => {
@@ -55,10 +64,16 @@ pub(crate) fn authorize_request(
             GroupCommand::Pause { member, notice } => *member == from && notice.is_within_limits(),
             GroupCommand::ClaimFolder { member, .. } => *member == from,
             // Only the leader itself issues these commands.
-            GroupCommand::Join { .. } | GroupCommand::Leave { .. } | GroupCommand::Level { .. } => false,
+            GroupCommand::Join { .. } | GroupCommand::Leave { .. } | GroupCommand::Level { .. } => {
+                false
+            }
         },
     };
-    if is_permitted { Ok(()) } else { Err(ProposalRejection::NotPermitted(from)) }
+    if is_permitted {
+        Ok(())
+    } else {
+        Err(ProposalRejection::NotPermitted(from))
+    }
 }
 
 #[cfg(test)]
@@ -80,7 +95,11 @@ mod tests {
     use super::*;
 
     fn propose(command: GroupCommand) -> LeaderRequest {
-        LeaderRequest::Propose(Proposal { request: RequestId(1), at_ms: 0, command })
+        LeaderRequest::Propose(Proposal {
+            request: RequestId(1),
+            at_ms: 0,
+            command,
+        })
     }
 
     #[test]
@@ -95,9 +114,14 @@ mod tests {
                 detail: "x".repeat(detail),
                 password: None,
             };
-            GroupCommand::Health { changes: vec![change] }
+            GroupCommand::Health {
+                changes: vec![change],
+            }
         };
-        let declare = |member| GroupCommand::Declare { member, attributes: AgentAttributes::default() };
+        let declare = |member| GroupCommand::Declare {
+            member,
+            attributes: AgentAttributes::default(),
+        };
         let join = GroupCommand::Join {
             member: me,
             name: "a".into(),
@@ -113,9 +137,19 @@ mod tests {
             (declare(other), false),
             (join, false),
             (GroupCommand::Leave { member: other }, false),
-            (GroupCommand::Level { level: FeatureLevel::NEWEST }, false),
+            (
+                GroupCommand::Level {
+                    level: FeatureLevel::NEWEST,
+                },
+                false,
+            ),
         ] {
-            let result = authorize_request(&propose(command.clone()), me, GroupId::from_random(1), &TestKey);
+            let result = authorize_request(
+                &propose(command.clone()),
+                me,
+                GroupId::from_random(1),
+                &TestKey,
+            );
             assert_eq!(result.is_ok(), is_permitted, "{command:?}");
         }
     }
@@ -126,12 +160,27 @@ mod tests {
         let group = GroupId::from_random(1);
         let settings = vec![Setting::Bandwidth("1Mbps".parse().unwrap())];
         let update = testing::update(&SignedConfig::default(), settings).unwrap();
-        let removal = Signed::new(MemberRemoval { group, member: AgentId::from_random(2) }, &TestKey);
-        for request in [propose(GroupCommand::Install { update }), LeaderRequest::Remove(removal)] {
+        let removal = Signed::new(
+            MemberRemoval {
+                group,
+                member: AgentId::from_random(2),
+            },
+            &TestKey,
+        );
+        for request in [
+            propose(GroupCommand::Install { update }),
+            LeaderRequest::Remove(removal),
+        ] {
             let rejected = Err(ProposalRejection::BadGatewaySignature);
             assert_eq!(authorize_request(&request, me, group, &TestKey), Ok(()));
-            assert_eq!(authorize_request(&request, me, GroupId::from_random(2), &TestKey), rejected);
-            assert_eq!(authorize_request(&request, me, group, &TokenKey::generate().unwrap()), rejected);
+            assert_eq!(
+                authorize_request(&request, me, GroupId::from_random(2), &TestKey),
+                rejected
+            );
+            assert_eq!(
+                authorize_request(&request, me, group, &TokenKey::generate().unwrap()),
+                rejected
+            );
         }
     }
 }

@@ -31,13 +31,28 @@ impl UnknownSender {
     /// current voters. It then relies on the gateway or on a known voter, never on the sender's own claim.
     fn may_act_as_leader(self) -> bool {
         match self {
-            Self { is_member: false, is_removed: true, .. } => false,
-            Self { has_our_vote: true, .. } => true,
-            Self { log_is_current: true, .. } => false,
-            Self { log_is_empty: true, voter_per_gateway, .. } => voter_per_gateway != Some(false),
-            Self { voter_per_gateway, followed_by_voter, .. } => {
-                voter_per_gateway == Some(true) || followed_by_voter
-            }
+            Self {
+                is_member: false,
+                is_removed: true,
+                ..
+            } => false,
+            Self {
+                has_our_vote: true, ..
+            } => true,
+            Self {
+                log_is_current: true,
+                ..
+            } => false,
+            Self {
+                log_is_empty: true,
+                voter_per_gateway,
+                ..
+            } => voter_per_gateway != Some(false),
+            Self {
+                voter_per_gateway,
+                followed_by_voter,
+                ..
+            } => voter_per_gateway == Some(true) || followed_by_voter,
         }
     }
 }
@@ -55,7 +70,9 @@ pub(crate) fn may_act_as_leader(member: &LocalMember, caller: AgentId) -> bool {
         log_is_current: member.has_live_leader(),
         log_is_empty: membership.nodes.is_empty(),
         voter_per_gateway: member.trust.is_voter_per_gateway(caller),
-        followed_by_voter: member.peers.is_followed_by_voter(caller, &membership.voters),
+        followed_by_voter: member
+            .peers
+            .is_followed_by_voter(caller, &membership.voters),
     };
     sender.may_act_as_leader()
 }
@@ -69,11 +86,42 @@ mod tests {
         let unknown = UnknownSender::default();
         let table = [
             (unknown, false),
-            (UnknownSender { is_member: true, ..unknown }, false),
-            (UnknownSender { voter_per_gateway: Some(true), ..unknown }, true),
-            (UnknownSender { voter_per_gateway: Some(false), ..unknown }, false),
-            (UnknownSender { followed_by_voter: true, ..unknown }, true),
-            (UnknownSender { followed_by_voter: true, voter_per_gateway: Some(false), ..unknown }, true),
+            (
+                UnknownSender {
+                    is_member: true,
+                    ..unknown
+                },
+                false,
+            ),
+            (
+                UnknownSender {
+                    voter_per_gateway: Some(true),
+                    ..unknown
+                },
+                true,
+            ),
+            (
+                UnknownSender {
+                    voter_per_gateway: Some(false),
+                    ..unknown
+                },
+                false,
+            ),
+            (
+                UnknownSender {
+                    followed_by_voter: true,
+                    ..unknown
+                },
+                true,
+            ),
+            (
+                UnknownSender {
+                    followed_by_voter: true,
+                    voter_per_gateway: Some(false),
+                    ..unknown
+                },
+                true,
+            ),
             (
                 UnknownSender {
                     followed_by_voter: true,
@@ -92,12 +140,54 @@ mod tests {
                 },
                 false,
             ),
-            (UnknownSender { has_our_vote: true, log_is_current: true, ..unknown }, true),
-            (UnknownSender { has_our_vote: true, is_removed: true, ..unknown }, false),
-            (UnknownSender { has_our_vote: true, is_removed: true, is_member: true, ..unknown }, true),
-            (UnknownSender { log_is_empty: true, ..unknown }, true),
-            (UnknownSender { log_is_empty: true, voter_per_gateway: Some(true), ..unknown }, true),
-            (UnknownSender { log_is_empty: true, voter_per_gateway: Some(false), ..unknown }, false),
+            (
+                UnknownSender {
+                    has_our_vote: true,
+                    log_is_current: true,
+                    ..unknown
+                },
+                true,
+            ),
+            (
+                UnknownSender {
+                    has_our_vote: true,
+                    is_removed: true,
+                    ..unknown
+                },
+                false,
+            ),
+            (
+                UnknownSender {
+                    has_our_vote: true,
+                    is_removed: true,
+                    is_member: true,
+                    ..unknown
+                },
+                true,
+            ),
+            (
+                UnknownSender {
+                    log_is_empty: true,
+                    ..unknown
+                },
+                true,
+            ),
+            (
+                UnknownSender {
+                    log_is_empty: true,
+                    voter_per_gateway: Some(true),
+                    ..unknown
+                },
+                true,
+            ),
+            (
+                UnknownSender {
+                    log_is_empty: true,
+                    voter_per_gateway: Some(false),
+                    ..unknown
+                },
+                false,
+            ),
         ];
         for (sender, expected) in table {
             assert_eq!(sender.may_act_as_leader(), expected, "{sender:?}");

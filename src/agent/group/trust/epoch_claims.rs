@@ -35,7 +35,10 @@ impl EpochClaims {
 
     /// Returns the gateway's epoch, if a peer that `is_trusted` claims it too.
     pub(crate) fn confirmed_epoch(&self, is_trusted: impl Fn(AgentId) -> bool) -> Option<u64> {
-        let claimed = self.by_peer.iter().any(|(by, epoch)| *epoch == self.gateway_epoch && is_trusted(*by));
+        let claimed = self
+            .by_peer
+            .iter()
+            .any(|(by, epoch)| *epoch == self.gateway_epoch && is_trusted(*by));
         claimed.then_some(self.gateway_epoch)
     }
 }
@@ -67,7 +70,11 @@ mod tests {
                 assert!(claims.record_claim(*by, *epoch) && !claims.record_claim(*by, *epoch));
             }
             claims.set_gateway_epoch(0);
-            assert_eq!(claims.confirmed_epoch(|by| by == peer), *expected, "{peer_claims:?} {gateway}");
+            assert_eq!(
+                claims.confirmed_epoch(|by| by == peer),
+                *expected,
+                "{peer_claims:?} {gateway}"
+            );
         }
     }
 }

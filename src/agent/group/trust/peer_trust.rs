@@ -89,7 +89,12 @@ impl PeerTrust {
         me: AgentId,
         is_member: impl Fn(&AgentId) -> bool,
     ) {
-        let others: Vec<_> = update.revoked.iter().copied().filter(|agent| *agent != me).collect();
+        let others: Vec<_> = update
+            .revoked
+            .iter()
+            .copied()
+            .filter(|agent| *agent != me)
+            .collect();
         let mut state = self.state.write();
         let added = state.persisted.revoked.add(&others, is_member);
         if !update.voters.is_empty() {
@@ -97,20 +102,36 @@ impl PeerTrust {
         }
         let signers = state.persisted.signers.clone();
         let keys = GatewayKeys(&signers);
-        state
-            .persisted
-            .learn_voters(update.signed_voters.as_ref().filter(|signed| signed.is_valid(group, &keys)));
-        state.pending_grant =
-            update.grant.clone().filter(|grant| grant.seed == me && grant.is_valid(group, &keys));
+        state.persisted.learn_voters(
+            update
+                .signed_voters
+                .as_ref()
+                .filter(|signed| signed.is_valid(group, &keys)),
+        );
+        state.pending_grant = update
+            .grant
+            .clone()
+            .filter(|grant| grant.seed == me && grant.is_valid(group, &keys));
         state.claims.set_gateway_epoch(update.epoch);
         let epoch = update.epoch;
         let index = update.committed_index;
-        if state.commit_floor.is_none_or(|floor| (floor.epoch, floor.index) < (epoch, index)) {
-            state.commit_floor = Some(CommitFloor { epoch, index, received_at: Instant::now() });
+        if state
+            .commit_floor
+            .is_none_or(|floor| (floor.epoch, floor.index) < (epoch, index))
+        {
+            state.commit_floor = Some(CommitFloor {
+                epoch,
+                index,
+                received_at: Instant::now(),
+            });
         }
         drop(state);
         if !added.is_empty() {
-            let named: Vec<_> = added.iter().take(MAX_LOGGED_AGENTS).map(ToString::to_string).collect();
+            let named: Vec<_> = added
+                .iter()
+                .take(MAX_LOGGED_AGENTS)
+                .map(ToString::to_string)
+                .collect();
             tracing::info!(
                 count = added.len(),
                 agents = named.join(" "),
@@ -132,7 +153,8 @@ impl PeerTrust {
     /// nothing.
     pub(crate) fn set_signers(&self, signers: &[GatewayPublicKey]) -> bool {
         !signers.is_empty()
-            && std::mem::replace(&mut self.state.write().persisted.signers, signers.to_vec()) != signers
+            && std::mem::replace(&mut self.state.write().persisted.signers, signers.to_vec())
+                != signers
     }
 
     pub(crate) fn signers(&self) -> Vec<GatewayPublicKey> {
@@ -186,7 +208,9 @@ impl PeerTrust {
     /// Returns the group's epoch according to the gateway, if a peer has claimed it too.
     pub(crate) fn confirmed_epoch(&self) -> Option<u64> {
         let state = self.state.read();
-        state.claims.confirmed_epoch(|by| !state.persisted.revoked.contains(by))
+        state
+            .claims
+            .confirmed_epoch(|by| !state.persisted.revoked.contains(by))
     }
 
     /// Returns whether a gateway has reported an epoch later than `own`, which is 0 for a member without a log.
@@ -197,8 +221,11 @@ impl PeerTrust {
     /// Returns whether the gateway knows voters that are not revoked, and none of them is a member in this log.
     pub(crate) fn is_foreign_log(&self, is_member: impl Fn(&AgentId) -> bool) -> bool {
         let state = self.state.read();
-        let mut voters =
-            state.gateway_voters.iter().filter(|id| !state.persisted.revoked.contains(**id)).peekable();
+        let mut voters = state
+            .gateway_voters
+            .iter()
+            .filter(|id| !state.persisted.revoked.contains(**id))
+            .peekable();
         voters.peek().is_some() && !voters.any(is_member)
     }
 
@@ -207,12 +234,20 @@ impl PeerTrust {
     pub(crate) fn take_pending_grant(&self, own: u64) -> Option<SignedGrant> {
         let mut state = self.state.write();
         let started = state.claims.gateway_epoch().max(own);
-        state.pending_grant.take().filter(|grant| grant.epoch > started)
+        state
+            .pending_grant
+            .take()
+            .filter(|grant| grant.epoch > started)
     }
 
     /// Returns the grant with which this member started `epoch`, if it did.
     pub(crate) fn grant_for_epoch(&self, epoch: u64) -> Option<SignedGrant> {
-        self.state.read().persisted.started_grant.clone().filter(|grant| grant.epoch == epoch)
+        self.state
+            .read()
+            .persisted
+            .started_grant
+            .clone()
+            .filter(|grant| grant.epoch == epoch)
     }
 
     /// Returns whether a gateway has recently reported committed entries of `epoch` beyond `last_index`. A

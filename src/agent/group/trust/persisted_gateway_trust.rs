@@ -21,7 +21,9 @@ pub(crate) struct PersistedTrust {
 impl PersistedTrust {
     /// Returns the latest epoch that a gateway has announced, or 0.
     pub(crate) fn announced_epoch(&self) -> u64 {
-        self.known_voters.as_ref().map_or(0, |known| known.set.epoch)
+        self.known_voters
+            .as_ref()
+            .map_or(0, |known| known.set.epoch)
     }
 
     /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was restored are not.
@@ -36,7 +38,8 @@ impl PersistedTrust {
     pub(crate) fn merge_stored(&mut self, stored: &Self) {
         if self.revoked != stored.revoked {
             let newer = std::mem::replace(&mut self.revoked, stored.revoked.clone());
-            self.revoked.add(newer.agents(), |agent| newer.contains(*agent));
+            self.revoked
+                .add(newer.agents(), |agent| newer.contains(*agent));
         }
         if self.signers.is_empty() {
             self.signers.clone_from(&stored.signers);

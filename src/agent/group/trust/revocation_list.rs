@@ -25,7 +25,11 @@ impl RevocationList {
     ///
     /// A full list evicts its oldest non-members first. Otherwise, anyone with a registration token could
     /// flood the list until a revoked member is evicted and trusted again.
-    pub(crate) fn add(&mut self, agents: &[AgentId], is_member: impl Fn(&AgentId) -> bool) -> Vec<AgentId> {
+    pub(crate) fn add(
+        &mut self,
+        agents: &[AgentId],
+        is_member: impl Fn(&AgentId) -> bool,
+    ) -> Vec<AgentId> {
         let mut added = Vec::new();
         for agent in agents.iter().take(MAX_REVOKED) {
             if !self.contains(*agent) {
@@ -50,7 +54,11 @@ mod tests {
         let id = AgentId::from_random;
         let mut revoked = RevocationList::default();
         assert_eq!(revoked.add(&[id(1), id(2)], |_| false), [id(1), id(2)]);
-        assert_eq!(revoked.add(&[id(2)], |_| false), [], "only new revocations are returned");
+        assert_eq!(
+            revoked.add(&[id(2)], |_| false),
+            [],
+            "only new revocations are returned"
+        );
         let many: Vec<_> = (10..10 + MAX_REVOKED as u64).map(id).collect();
         revoked.add(&many, |agent| *agent == id(1));
         assert_eq!(revoked.0.len(), MAX_REVOKED);

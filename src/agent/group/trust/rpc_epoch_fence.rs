@@ -35,7 +35,8 @@ impl LogIdentity {
     /// implausibly high.
     pub(crate) fn recovery_epoch(self, known_epoch: u64) -> Option<u64> {
         let next = self.epoch.max(known_epoch) / EPOCHS_PER_RECOVERY + 1;
-        (next <= MAX_RECOVERIES).then(|| next * EPOCHS_PER_RECOVERY + self.log_id % EPOCHS_PER_RECOVERY)
+        (next <= MAX_RECOVERIES)
+            .then(|| next * EPOCHS_PER_RECOVERY + self.log_id % EPOCHS_PER_RECOVERY)
     }
 }
 
@@ -54,13 +55,23 @@ pub(crate) struct IncomingRpc {
 #[derive(Debug, Clone, PartialEq, Eq, Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum FenceError {
-    #[error("agent {agent} is at epoch {epoch} and must rejoin the group, which is now at epoch {group}")]
-    StaleEpoch { agent: AgentId, epoch: u64, group: u64 },
+    #[error(
+        "agent {agent} is at epoch {epoch} and must rejoin the group, which is now at epoch {group}"
+    )]
+    StaleEpoch {
+        agent: AgentId,
+        epoch: u64,
+        group: u64,
+    },
     #[error(
         "agent {agent} claims that the group is at epoch {epoch}, but this agent is at epoch {group} and \
          cannot verify the claim"
     )]
-    NewerEpoch { agent: AgentId, epoch: u64, group: u64 },
+    NewerEpoch {
+        agent: AgentId,
+        epoch: u64,
+        group: u64,
+    },
     #[error("agent {0} has a new Raft log and has not rejoined the group yet")]
     LogLost(AgentId),
 }
@@ -79,18 +90,39 @@ pub(crate) fn check_epoch_and_log_ids(
     own: LogIdentity,
     rpc: IncomingRpc,
 ) -> Result<(), FenceError> {
-    let IncomingRpc { caller, from, to_log, is_join } = rpc;
+    let IncomingRpc {
+        caller,
+        from,
+        to_log,
+        is_join,
+    } = rpc;
     if from.epoch / EPOCHS_PER_RECOVERY > MAX_RECOVERIES {
-        return Err(FenceError::NewerEpoch { agent: caller, epoch: from.epoch, group: own.epoch });
+        return Err(FenceError::NewerEpoch {
+            agent: caller,
+            epoch: from.epoch,
+            group: own.epoch,
+        });
     }
     // A member without a log has nothing to protect. It adopts the epoch that comes with its first entries.
     if own.epoch > 0 {
-        let theirs = if from.epoch == 0 && !is_join { 1 } else { from.epoch };
+        let theirs = if from.epoch == 0 && !is_join {
+            1
+        } else {
+            from.epoch
+        };
         if theirs > own.epoch {
-            return Err(FenceError::NewerEpoch { agent: caller, epoch: theirs, group: own.epoch });
+            return Err(FenceError::NewerEpoch {
+                agent: caller,
+                epoch: theirs,
+                group: own.epoch,
+            });
         }
         if theirs < own.epoch && theirs > 0 {
-            return Err(FenceError::StaleEpoch { agent: caller, epoch: theirs, group: own.epoch });
+            return Err(FenceError::StaleEpoch {
+                agent: caller,
+                epoch: theirs,
+                group: own.epoch,
+            });
         }
     }
     if to_log != 0 && to_log != own.log_id {
@@ -103,7 +135,9 @@ impl From<FenceError> for Status {
     fn from(error: FenceError) -> Self {
         let mut status = Self::new(Code::PermissionDenied, error.to_string());
         if let FenceError::StaleEpoch { group, .. } = error {
-            status.metadata_mut().insert(EPOCH_METADATA_KEY, MetadataValue::from(group));
+            status
+                .metadata_mut()
+                .insert(EPOCH_METADATA_KEY, MetadataValue::from(group));
         }
         status
     }
@@ -111,7 +145,13 @@ impl From<FenceError> for Status {
 
 /// Returns the epoch in a peer's rejection, if it is later than `own`.
 pub(crate) fn newer_epoch_in_status(status: &Status, own: u64) -> Option<u64> {
-    let reported: u64 = status.metadata().get(EPOCH_METADATA_KEY)?.to_str().ok()?.parse().ok()?;
+    let reported: u64 = status
+        .metadata()
+        .get(EPOCH_METADATA_KEY)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
     (reported > own && own > 0).then_some(reported)
 }
 
@@ -122,25 +162,50 @@ mod tests {
     const ME: AgentId = AgentId::from_random(1);
     const CALLER: AgentId = AgentId::from_random(2);
 
-    fn check_fields(own: (u64, u64), from: (u64, u64), to_log: u64, is_join: bool) -> Result<(), FenceError> {
+    fn check_fields(
+        own: (u64, u64),
+        from: (u64, u64),
+        to_log: u64,
+        is_join: bool,
+    ) -> Result<(), FenceError> {
         let identity = |(epoch, log_id)| LogIdentity { epoch, log_id };
         check_epoch_and_log_ids(
             ME,
             identity(own),
-            IncomingRpc { caller: CALLER, from: identity(from), to_log, is_join },
+            IncomingRpc {
+                caller: CALLER,
+                from: identity(from),
+                to_log,
+                is_join,
+            },
         )
     }
 
     #[test]
     fn only_current_epoch_is_accepted() {
-        let past = |agent, epoch, group| Err(FenceError::StaleEpoch { agent, epoch, group });
+        let past = |agent, epoch, group| {
+            Err(FenceError::StaleEpoch {
+                agent,
+                epoch,
+                group,
+            })
+        };
         assert_eq!(check_fields((2, 5), (2, 6), 5, false), Ok(()));
         assert_eq!(check_fields((2, 5), (1, 6), 5, false), past(CALLER, 1, 2));
         // One caller's claim is rejected, but does not stop this member.
-        let claimed = |epoch, group| Err(FenceError::NewerEpoch { agent: CALLER, epoch, group });
+        let claimed = |epoch, group| {
+            Err(FenceError::NewerEpoch {
+                agent: CALLER,
+                epoch,
+                group,
+            })
+        };
         assert_eq!(check_fields((1, 5), (2, 6), 5, false), claimed(2, 1));
         assert_eq!(check_fields((1, 5), (2, 0), 0, true), claimed(2, 1));
-        assert_eq!(check_fields((0, 5), (u64::MAX, 6), 5, false), claimed(u64::MAX, 0));
+        assert_eq!(
+            check_fields((0, 5), (u64::MAX, 6), 5, false),
+            claimed(u64::MAX, 0)
+        );
         // An agent can join without a log, but not with a log from an earlier epoch.
         assert_eq!(check_fields((2, 5), (1, 6), 0, true), past(CALLER, 1, 2));
         assert_eq!(check_fields((2, 5), (0, 6), 0, true), Ok(()));
@@ -155,7 +220,10 @@ mod tests {
     fn separate_recoveries_get_different_epochs() {
         let identity = |epoch, log_id| LogIdentity { epoch, log_id };
         assert_eq!(identity(1, 7_000_042).recovery_epoch(0), Some(1_000_042));
-        assert_ne!(identity(1, 41).recovery_epoch(0), identity(1, 42).recovery_epoch(0));
+        assert_ne!(
+            identity(1, 41).recovery_epoch(0),
+            identity(1, 42).recovery_epoch(0)
+        );
         // The new epoch is later than every known one.
         assert_eq!(identity(1_999_999, 3).recovery_epoch(0), Some(2_000_003));
         assert_eq!(identity(1, 3).recovery_epoch(2_000_007), Some(3_000_003));
@@ -167,17 +235,35 @@ mod tests {
 
     #[test]
     fn rpcs_for_lost_log_are_rejected() {
-        assert_eq!(check_fields((0, 8), (1, 6), 5, false), Err(FenceError::LogLost(ME)));
-        assert_eq!(check_fields((0, 8), (1, 6), 0, false), Ok(()), "an unknown log ID is not checked");
+        assert_eq!(
+            check_fields((0, 8), (1, 6), 5, false),
+            Err(FenceError::LogLost(ME))
+        );
+        assert_eq!(
+            check_fields((0, 8), (1, 6), 0, false),
+            Ok(()),
+            "an unknown log ID is not checked"
+        );
     }
 
     #[test]
     fn stale_epoch_rejection_carries_current_epoch() {
-        let error = FenceError::StaleEpoch { agent: CALLER, epoch: 1, group: 2 };
+        let error = FenceError::StaleEpoch {
+            agent: CALLER,
+            epoch: 1,
+            group: 2,
+        };
         let status = Status::from(error);
         assert_eq!(newer_epoch_in_status(&status, 1), Some(2));
         assert_eq!(newer_epoch_in_status(&status, 2), None);
-        assert_eq!(newer_epoch_in_status(&status, 0), None, "a member without a log cannot be superseded");
-        assert_eq!(newer_epoch_in_status(&Status::from(FenceError::LogLost(CALLER)), 1), None);
+        assert_eq!(
+            newer_epoch_in_status(&status, 0),
+            None,
+            "a member without a log cannot be superseded"
+        );
+        assert_eq!(
+            newer_epoch_in_status(&Status::from(FenceError::LogLost(CALLER)), 1),
+            None
+        );
     }
 }

@@ -4,8 +4,8 @@ use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
 use thiserror::Error;
 use warren_core::{
-    config::TokenUrl, config_section, net::destination::Target, settings::config_reader::SectionReader,
-    text_value,
+    config::TokenUrl, config_section, net::destination::Target,
+    settings::config_reader::SectionReader, text_value,
 };
 use warren_identity::tls::check_ca_file;
 use warren_net::{dial::ViaProxy, kubernetes::DEFAULT_SERVICE_ACCOUNT_DIR};
@@ -63,7 +63,10 @@ impl VaultConfig {
             _ => {}
         }
         if self.auth_method != VaultAuthMethod::Token && self.role.is_none() {
-            section.report("role", "required: the role ID (approle) or role name (kubernetes)");
+            section.report(
+                "role",
+                "required: the role ID (approle) or role name (kubernetes)",
+            );
         }
     }
 }
@@ -128,7 +131,9 @@ impl FromStr for VaultAuthMethod {
 
     fn from_str(text: &str) -> Result<Self, VaultAuthMethodError> {
         let all = [Self::Token, Self::AppRole, Self::Kubernetes];
-        all.into_iter().find(|method| method.as_str() == text).ok_or(VaultAuthMethodError)
+        all.into_iter()
+            .find(|method| method.as_str() == text)
+            .ok_or(VaultAuthMethodError)
     }
 }
 
@@ -137,23 +142,39 @@ impl FromStr for VaultUrl {
 
     fn from_str(text: &str) -> Result<Self, VaultUrlError> {
         let malformed = || VaultUrlError::Malformed(text.to_owned());
-        let TokenUrl { target, is_tls, path } = text.parse().map_err(|_| malformed())?;
+        let TokenUrl {
+            target,
+            is_tls,
+            path,
+        } = text.parse().map_err(|_| malformed())?;
         if path.contains('?') {
             return Err(malformed());
         }
         let host = target.host();
-        let is_loopback =
-            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        let is_loopback = host == "localhost"
+            || host
+                .parse::<IpAddr>()
+                .is_ok_and(|address| address.is_loopback());
         if !is_tls && !is_loopback {
             return Err(VaultUrlError::Insecure(text.to_owned()));
         }
-        Ok(Self { target, is_tls, base_path: path.trim_end_matches('/').to_owned() })
+        Ok(Self {
+            target,
+            is_tls,
+            base_path: path.trim_end_matches('/').to_owned(),
+        })
     }
 }
 
 impl fmt::Display for VaultUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.target, self.base_path)
+        write!(
+            f,
+            "{}://{}{}",
+            if self.is_tls { "https" } else { "http" },
+            self.target,
+            self.base_path
+        )
     }
 }
 
@@ -161,22 +182,32 @@ impl FromStr for VaultSecretRef {
     type Err = VaultSecretRefError;
 
     fn from_str(text: &str) -> Result<Self, VaultSecretRefError> {
-        let (path, field) =
-            text.split_once('#').map_or((text, None), |(path, field)| (path, Some(field.to_owned())));
-        let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"?%\"<>\\^`{|}".contains(&byte);
+        let (path, field) = text
+            .split_once('#')
+            .map_or((text, None), |(path, field)| (path, Some(field.to_owned())));
+        let is_allowed_byte =
+            |byte: u8| byte.is_ascii_graphic() && !b"?%\"<>\\^`{|}".contains(&byte);
         let is_valid_segment =
             |part: &str| !["", ".", ".."].contains(&part) && part.bytes().all(is_allowed_byte);
-        if !path.contains('/') || !path.split('/').all(is_valid_segment) || field.as_deref() == Some("") {
+        if !path.contains('/')
+            || !path.split('/').all(is_valid_segment)
+            || field.as_deref() == Some("")
+        {
             return Err(VaultSecretRefError);
         }
-        Ok(Self { path: path.to_owned(), field })
+        Ok(Self {
+            path: path.to_owned(),
+            field,
+        })
     }
 }
 
 impl fmt::Display for VaultSecretRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.path)?;
-        self.field.iter().try_for_each(|field| write!(f, "#{field}"))
+        self.field
+            .iter()
+            .try_for_each(|field| write!(f, "#{field}"))
     }
 }
 
@@ -187,8 +218,14 @@ mod tests {
     #[test]
     fn plain_http_is_allowed_only_for_loopback() {
         for (text, expected) in [
-            ("https://vault.corp.internal:8200/", "https://vault.corp.internal:8200"),
-            ("https://corp.internal/vault", "https://corp.internal:443/vault"),
+            (
+                "https://vault.corp.internal:8200/",
+                "https://vault.corp.internal:8200",
+            ),
+            (
+                "https://corp.internal/vault",
+                "https://corp.internal:443/vault",
+            ),
             ("http://127.0.0.1:8200", "http://127.0.0.1:8200"),
             ("http://[::1]:8200", "http://[::1]:8200"),
         ] {
@@ -201,11 +238,28 @@ mod tests {
 
     #[test]
     fn secret_reference_has_path_and_optional_field() {
-        for text in ["kv/data/orders#password", "database/creds/app", "kv/a#two words"] {
+        for text in [
+            "kv/data/orders#password",
+            "database/creds/app",
+            "kv/a#two words",
+        ] {
             assert_eq!(text.parse::<VaultSecretRef>().unwrap().to_string(), text);
         }
-        for text in ["", "kv", "/kv/data/a", "kv//a", "kv/../sys/seal", "kv/a?b=c", "kv/a#", "kv/a b#c"] {
-            assert_eq!(text.parse::<VaultSecretRef>(), Err(VaultSecretRefError), "{text}");
+        for text in [
+            "",
+            "kv",
+            "/kv/data/a",
+            "kv//a",
+            "kv/../sys/seal",
+            "kv/a?b=c",
+            "kv/a#",
+            "kv/a b#c",
+        ] {
+            assert_eq!(
+                text.parse::<VaultSecretRef>(),
+                Err(VaultSecretRefError),
+                "{text}"
+            );
         }
     }
 }

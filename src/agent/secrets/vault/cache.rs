@@ -67,19 +67,28 @@ impl PathCache {
     /// Returns whether the cached secret must be renewed, replaced or left alone at `now`, subject to the
     /// rate limits.
     pub(super) fn due_action(&self, trigger: RefreshTrigger, now: Instant) -> DueAction {
-        let since = |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
+        let since =
+            |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
         if since(self.failed_at) < RETRY_DELAY {
             return DueAction::Wait;
         }
         let after = |interval: Duration| {
-            if since(self.read_at) < interval { DueAction::Wait } else { DueAction::Replace }
+            if since(self.read_at) < interval {
+                DueAction::Wait
+            } else {
+                DueAction::Replace
+            }
         };
         match (&self.cached, trigger) {
             (None, RefreshTrigger::Login { .. }) => DueAction::Replace,
             (None, RefreshTrigger::Maintenance { .. })
             | (Some(_), RefreshTrigger::Login { refresh: false }) => DueAction::Wait,
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Login { refresh: true }) => {
-                after(if self.forced_refreshes == 0 { Duration::ZERO } else { MIN_REFRESH_INTERVAL })
+                after(if self.forced_refreshes == 0 {
+                    Duration::ZERO
+                } else {
+                    MIN_REFRESH_INTERVAL
+                })
             }
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Maintenance { .. }) => {
                 after(REFRESH_INTERVAL)
@@ -87,7 +96,12 @@ impl PathCache {
             (Some(_), RefreshTrigger::Login { refresh: true }) => {
                 after(MIN_DYNAMIC_REFRESH_INTERVAL * 2_u32.pow(self.forced_refreshes.min(6)))
             }
-            (Some(CachedSecret { lease: Some(lease), .. }), RefreshTrigger::Maintenance { token }) => {
+            (
+                Some(CachedSecret {
+                    lease: Some(lease), ..
+                }),
+                RefreshTrigger::Maintenance { token },
+            ) => {
                 if token == Some(lease.token_generation) {
                     lease.ttl.due_action(now)
                 } else {
@@ -105,12 +119,28 @@ impl PathCache {
         trigger: RefreshTrigger,
         now: Instant,
     ) -> bool {
-        let VaultResponse { lease_id, lease_duration, renewable, data, .. } = response;
+        let VaultResponse {
+            lease_id,
+            lease_duration,
+            renewable,
+            data,
+            ..
+        } = response;
         let ttl = LeaseTtl::new(lease_duration, renewable, now);
-        let lease = (!lease_id.is_empty()).then(|| VaultLease { id: lease_id.into(), token_generation, ttl });
-        self.forced_refreshes =
-            if trigger == (RefreshTrigger::Login { refresh: true }) { self.forced_refreshes + 1 } else { 0 };
-        self.cached = Some(CachedSecret { fields: extract_fields(data.unwrap_or_default()), lease });
+        let lease = (!lease_id.is_empty()).then(|| VaultLease {
+            id: lease_id.into(),
+            token_generation,
+            ttl,
+        });
+        self.forced_refreshes = if trigger == (RefreshTrigger::Login { refresh: true }) {
+            self.forced_refreshes + 1
+        } else {
+            0
+        };
+        self.cached = Some(CachedSecret {
+            fields: extract_fields(data.unwrap_or_default()),
+            lease,
+        });
         self.failed_at = None;
         self.read_at = Some(now);
         self.last_error.take().is_some()
@@ -124,7 +154,11 @@ impl PathCache {
     }
 
     pub(super) fn record_renewal(&mut self, seconds: u64, now: Instant) {
-        if let Some(lease) = self.cached.as_mut().and_then(|cached| cached.lease.as_mut()) {
+        if let Some(lease) = self
+            .cached
+            .as_mut()
+            .and_then(|cached| cached.lease.as_mut())
+        {
             lease.ttl.record_renewal(seconds, now);
             self.last_error = None;
             self.failed_at = None;
@@ -137,11 +171,20 @@ impl PathCache {
     }
 
     /// Returns the referenced field of the cached secret.
-    pub(super) fn secret_value(&self, reference: &VaultSecretRef) -> Result<SecretValue, SourceError> {
-        let not_cached = || self.last_error.clone().map_or(SourceError::Timeout, SourceError::VaultRequest);
+    pub(super) fn secret_value(
+        &self,
+        reference: &VaultSecretRef,
+    ) -> Result<SecretValue, SourceError> {
+        let not_cached = || {
+            self.last_error
+                .clone()
+                .map_or(SourceError::Timeout, SourceError::VaultRequest)
+        };
         let CachedSecret { fields, lease } = self.cached.as_ref().ok_or_else(not_cached)?;
         let field = field_name(reference);
-        let value = fields.get(field).ok_or_else(|| SourceError::FieldNotFound(field.to_owned()))?;
+        let value = fields
+            .get(field)
+            .ok_or_else(|| SourceError::FieldNotFound(field.to_owned()))?;
         let secret = SecretValue::from(trim_and_validate(value.as_bytes().to_vec())?);
         // A dynamic credential always includes its username, which no resource can know in advance.
         let is_account = reference.field.is_none() || lease.is_some();
@@ -157,13 +200,24 @@ impl PathCache {
         &self,
         reference: &VaultSecretRef,
     ) -> Result<(), SourceError> {
-        self.secret_value(reference).map(drop).map_err(|error| match &self.cached {
-            Some(CachedSecret { fields, .. }) if !fields.contains_key(field_name(reference)) => {
-                let available = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-                SourceError::FieldNotFoundAmong { field: field_name(reference).to_owned(), available }
-            }
-            _ => error,
-        })
+        self.secret_value(reference)
+            .map(drop)
+            .map_err(|error| match &self.cached {
+                Some(CachedSecret { fields, .. })
+                    if !fields.contains_key(field_name(reference)) =>
+                {
+                    let available = fields
+                        .keys()
+                        .map(String::as_str)
+                        .collect::<Vec<_>>()
+                        .join(", ");
+                    SourceError::FieldNotFoundAmong {
+                        field: field_name(reference).to_owned(),
+                        available,
+                    }
+                }
+                _ => error,
+            })
     }
 }
 
@@ -174,7 +228,11 @@ fn field_name(reference: &VaultSecretRef) -> &str {
 /// Extracts a secret's fields. Version 2 of the KV engine nests them under `data`, next to `metadata`.
 fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizing<String>> {
     let is_versioned = data.len() == 2 && data.get("metadata").is_some_and(Value::is_object);
-    let inner = if is_versioned { data.remove("data") } else { None };
+    let inner = if is_versioned {
+        data.remove("data")
+    } else {
+        None
+    };
     let entries: Vec<_> = match inner {
         Some(Value::Object(inner)) => inner.into_iter().collect(),
         _ => data.into_iter().collect(),
@@ -185,7 +243,10 @@ fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizi
         other if other.is_null() || other.is_f64() => None,
         other => Some(other.to_string()),
     };
-    entries.into_iter().filter_map(|(name, value)| Some((name, Zeroizing::new(text(value)?)))).collect()
+    entries
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, Zeroizing::new(text(value)?))))
+        .collect()
 }
 
 #[cfg(test)]
@@ -204,25 +265,52 @@ mod tests {
     }
 
     fn read_secret(cache: &PathCache, reference: &str) -> Result<(String, Option<String>), String> {
-        let reference = reference.parse::<VaultSecretRef>().map_err(|error| error.to_string())?;
-        let secret = cache.secret_value(&reference).map_err(|error| error.to_string())?;
-        Ok((String::from_utf8_lossy(&secret).into_owned(), secret.user().map(str::to_owned)))
+        let reference = reference
+            .parse::<VaultSecretRef>()
+            .map_err(|error| error.to_string())?;
+        let secret = cache
+            .secret_value(&reference)
+            .map_err(|error| error.to_string())?;
+        Ok((
+            String::from_utf8_lossy(&secret).into_owned(),
+            secret.user().map(str::to_owned),
+        ))
     }
 
     #[test]
     fn kv_v1_and_v2_fields_are_read() {
         let now = Instant::now();
         let data = json!({ "username": "app", "password": "hunter2\n", "port": 5432 });
-        let old = cache_with(json!({ "lease_id": "", "lease_duration": 2764800, "data": data }), now);
-        let new = cache_with(json!({ "data": { "data": data, "metadata": { "version": 3 } } }), now);
+        let old = cache_with(
+            json!({ "lease_id": "", "lease_duration": 2764800, "data": data }),
+            now,
+        );
+        let new = cache_with(
+            json!({ "data": { "data": data, "metadata": { "version": 3 } } }),
+            now,
+        );
         for cache in [old, new] {
-            assert_eq!(read_secret(&cache, "kv/a#password").unwrap(), ("hunter2".into(), None));
-            assert_eq!(read_secret(&cache, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
+            assert_eq!(
+                read_secret(&cache, "kv/a#password").unwrap(),
+                ("hunter2".into(), None)
+            );
+            assert_eq!(
+                read_secret(&cache, "kv/a").unwrap(),
+                ("hunter2".into(), Some("app".into()))
+            );
             assert_eq!(read_secret(&cache, "kv/a#port").unwrap().0, "5432");
-            assert_eq!(read_secret(&cache, "kv/a#pass").unwrap_err(), "field `pass` not found");
-            let message =
-                cache.check_readable_listing_fields(&"kv/a#pass".parse().unwrap()).unwrap_err().to_string();
-            assert_eq!(message, "field `pass` not found (available fields: password, port, username)");
+            assert_eq!(
+                read_secret(&cache, "kv/a#pass").unwrap_err(),
+                "field `pass` not found"
+            );
+            let message = cache
+                .check_readable_listing_fields(&"kv/a#pass".parse().unwrap())
+                .unwrap_err()
+                .to_string();
+            assert_eq!(
+                message,
+                "field `pass` not found (available fields: password, port, username)"
+            );
         }
     }
 
@@ -232,15 +320,30 @@ mod tests {
         let at = |seconds: u64| begin + Duration::from_secs(seconds);
         let response = json!({ "data": { "password": "a" } });
         let mut stored = cache_with(response.clone(), begin);
-        assert_eq!(stored.due_action(REFRESH_LOGIN, begin), DueAction::Replace, "the first rejection");
-        stored.record_response(serde_json::from_value(response).unwrap(), 1, REFRESH_LOGIN, begin);
         assert_eq!(
-            [stored.due_action(REFRESH_LOGIN, at(0)), stored.due_action(REFRESH_LOGIN, at(1))],
+            stored.due_action(REFRESH_LOGIN, begin),
+            DueAction::Replace,
+            "the first rejection"
+        );
+        stored.record_response(
+            serde_json::from_value(response).unwrap(),
+            1,
+            REFRESH_LOGIN,
+            begin,
+        );
+        assert_eq!(
+            [
+                stored.due_action(REFRESH_LOGIN, at(0)),
+                stored.due_action(REFRESH_LOGIN, at(1))
+            ],
             [DueAction::Wait, DueAction::Replace]
         );
         let maintenance = RefreshTrigger::Maintenance { token: Some(1) };
         assert_eq!(
-            [stored.due_action(maintenance, at(59)), stored.due_action(maintenance, at(60))],
+            [
+                stored.due_action(maintenance, at(59)),
+                stored.due_action(maintenance, at(60))
+            ],
             [DueAction::Wait, DueAction::Replace]
         );
 
@@ -273,10 +376,14 @@ mod tests {
         let mut cache = cache_with(json!({ "data": { "password": "a" } }), begin);
         let later = begin + REFRESH_INTERVAL;
         assert!(
-            cache.record_failure("sealed".into(), later) && !cache.record_failure("sealed".into(), later)
+            cache.record_failure("sealed".into(), later)
+                && !cache.record_failure("sealed".into(), later)
         );
         assert_eq!(cache.due_action(REFRESH_LOGIN, later), DueAction::Wait);
-        assert_eq!(cache.due_action(REFRESH_LOGIN, later + RETRY_DELAY), DueAction::Replace);
+        assert_eq!(
+            cache.due_action(REFRESH_LOGIN, later + RETRY_DELAY),
+            DueAction::Replace
+        );
         assert_eq!(read_secret(&cache, "kv/a#password").unwrap().0, "a");
         let mut never = PathCache::default();
         never.record_failure("sealed".into(), begin);

@@ -122,11 +122,19 @@ pub(super) struct VaultAuth {
 
 impl<'a> VaultRequest<'a> {
     pub(super) const fn get(path: &'a str) -> Self {
-        Self { method: Method::GET, path, body: Value::Null }
+        Self {
+            method: Method::GET,
+            path,
+            body: Value::Null,
+        }
     }
 
     pub(super) const fn post(path: &'a str, body: Value) -> Self {
-        Self { method: Method::POST, path, body }
+        Self {
+            method: Method::POST,
+            path,
+            body,
+        }
     }
 }
 
@@ -142,7 +150,10 @@ pub(super) async fn send_request(
             let response = send_once(config, &url, token, vault_request).await?;
             if !response.status().is_redirection() {
                 let status = response.status();
-                return parse_response(status, &Zeroizing::new(response.read_body(MAX_RESPONSE_SIZE).await?));
+                return parse_response(
+                    status,
+                    &Zeroizing::new(response.read_body(MAX_RESPONSE_SIZE).await?),
+                );
             }
             url = redirect_target(&url, response.headers())?;
         }
@@ -172,22 +183,43 @@ async fn send_once(
         request = request.header("X-Vault-Namespace", namespace);
     }
     if let Some(token) = token {
-        let invalid_token = |_| VaultError::Failed("the token is not a valid HTTP header value".to_owned());
+        let invalid_token =
+            |_| VaultError::Failed("the token is not a valid HTTP header value".to_owned());
         let mut token = HeaderValue::from_str(token).map_err(invalid_token)?;
         token.set_sensitive(true);
         request = request.header("X-Vault-Token", token);
     }
-    let proxy = config.proxy.as_ref().map_or(ProxySelection::Direct, ProxySelection::Configured);
-    Ok(http_client::send(request, body, ServerTrust::CaFile(config.ca.as_deref()), proxy).await?)
+    let proxy = config
+        .proxy
+        .as_ref()
+        .map_or(ProxySelection::Direct, ProxySelection::Configured);
+    Ok(http_client::send(
+        request,
+        body,
+        ServerTrust::CaFile(config.ca.as_deref()),
+        proxy,
+    )
+    .await?)
 }
 
 /// Returns the server that a redirect points to. The redirect's API path is ignored, so it cannot change the
 /// request.
 fn redirect_target(url: &VaultUrl, headers: &HeaderMap) -> Result<VaultUrl, VaultError> {
-    let to = headers.get(header::LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
-    let location = to.split_once("/v1/").map_or(to, |(location, _)| location).parse::<VaultUrl>();
-    let location = location.ok().filter(|location| location.is_tls == url.is_tls);
-    location.ok_or_else(|| VaultError::InvalidRedirect { at: url.target.clone(), to: sanitize(to) })
+    let to = headers
+        .get(header::LOCATION)
+        .and_then(|to| to.to_str().ok())
+        .unwrap_or_default();
+    let location = to
+        .split_once("/v1/")
+        .map_or(to, |(location, _)| location)
+        .parse::<VaultUrl>();
+    let location = location
+        .ok()
+        .filter(|location| location.is_tls == url.is_tls);
+    location.ok_or_else(|| VaultError::InvalidRedirect {
+        at: url.target.clone(),
+        to: sanitize(to),
+    })
 }
 
 fn parse_response(status: StatusCode, body: &[u8]) -> Result<VaultResponse, VaultError> {
@@ -200,14 +232,21 @@ fn parse_response(status: StatusCode, body: &[u8]) -> Result<VaultResponse, Vaul
         return parsed.map_err(|_| VaultError::InvalidResponse);
     }
     let parsed = parsed.unwrap_or_default();
-    let describe = |messages: Option<Vec<String>>| sanitize(&messages.unwrap_or_default().join("; "));
+    let describe =
+        |messages: Option<Vec<String>>| sanitize(&messages.unwrap_or_default().join("; "));
     Err(match status {
         StatusCode::FORBIDDEN => VaultError::Forbidden,
         StatusCode::NOT_FOUND => {
             let describe = describe(parsed.warnings.or(parsed.errors));
-            VaultError::NotFound(if describe.is_empty() { describe } else { format!(": {describe}") })
+            VaultError::NotFound(if describe.is_empty() {
+                describe
+            } else {
+                format!(": {describe}")
+            })
         }
-        StatusCode::BAD_REQUEST => VaultError::BadRequest(safe_error_phrase(parsed.errors).to_owned()),
+        StatusCode::BAD_REQUEST => {
+            VaultError::BadRequest(safe_error_phrase(parsed.errors).to_owned())
+        }
         StatusCode::SERVICE_UNAVAILABLE => VaultError::Sealed(describe(parsed.errors)),
         _ => VaultError::Failed(format!("{status}: {}", safe_error_phrase(parsed.errors))),
     })
@@ -215,14 +254,22 @@ fn parse_response(status: StatusCode, body: &[u8]) -> Result<VaultResponse, Vaul
 
 fn safe_error_phrase(errors: Option<Vec<String>>) -> &'static str {
     let text = errors.unwrap_or_default().join("; ").to_ascii_lowercase();
-    let phrase = SAFE_ERROR_PHRASES.into_iter().find(|phrase| text.contains(&phrase.to_ascii_lowercase()));
-    phrase.unwrap_or("the message is omitted because it may contain credentials; see Vault's audit log")
+    let phrase = SAFE_ERROR_PHRASES
+        .into_iter()
+        .find(|phrase| text.contains(&phrase.to_ascii_lowercase()));
+    phrase.unwrap_or(
+        "the message is omitted because it may contain credentials; see Vault's audit log",
+    )
 }
 
 /// Reduces untrusted text to a single line of bounded length.
 fn sanitize(text: &str) -> String {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    words.chars().filter(|character| !character.is_control()).take(MAX_MESSAGE_CHARS).collect()
+    words
+        .chars()
+        .filter(|character| !character.is_control())
+        .take(MAX_MESSAGE_CHARS)
+        .collect()
 }
 
 #[cfg(test)]
@@ -233,12 +280,25 @@ mod tests {
     fn redirect_changes_only_the_server() {
         let url: VaultUrl = "https://a.corp:8200".parse().unwrap();
         let redirect = |to: &str| {
-            let headers = HeaderMap::from_iter([(header::LOCATION, HeaderValue::from_str(to).unwrap())]);
+            let headers =
+                HeaderMap::from_iter([(header::LOCATION, HeaderValue::from_str(to).unwrap())]);
             redirect_target(&url, &headers).map(|url| url.to_string())
         };
-        assert_eq!(redirect("https://b.corp:8200/v1/sys/seal").unwrap(), "https://b.corp:8200");
-        for to in ["http://b.corp:8200/v1/kv/a", "http://127.0.0.1:8200/v1/kv/a", "/v1/kv/a", "ftp://b", ""] {
-            assert!(matches!(redirect(to), Err(VaultError::InvalidRedirect { .. })), "{to}");
+        assert_eq!(
+            redirect("https://b.corp:8200/v1/sys/seal").unwrap(),
+            "https://b.corp:8200"
+        );
+        for to in [
+            "http://b.corp:8200/v1/kv/a",
+            "http://127.0.0.1:8200/v1/kv/a",
+            "/v1/kv/a",
+            "ftp://b",
+            "",
+        ] {
+            assert!(
+                matches!(redirect(to), Err(VaultError::InvalidRedirect { .. })),
+                "{to}"
+            );
         }
     }
 
@@ -248,11 +308,18 @@ mod tests {
             let result = parse_response(StatusCode::from_u16(status).unwrap(), body.as_bytes());
             result.err().unwrap().to_string()
         };
-        assert!(describe(503, r#"{"errors":["Vault is sealed"]}"#).contains("sealed or unavailable"));
+        assert!(
+            describe(503, r#"{"errors":["Vault is sealed"]}"#).contains("sealed or unavailable")
+        );
         assert!(describe(403, r#"{"errors":["permission denied"]}"#).contains("Vault policy"));
-        assert_eq!(describe(404, r#"{"errors":[]}"#), "no secret found at this path");
+        assert_eq!(
+            describe(404, r#"{"errors":[]}"#),
+            "no secret found at this path"
+        );
         let hint = r#"{"warnings":["Invalid path for a versioned\nK/V secrets engine."]}"#;
-        assert!(describe(404, hint).ends_with("path: Invalid path for a versioned K/V secrets engine."));
+        assert!(
+            describe(404, hint).ends_with("path: Invalid path for a versioned K/V secrets engine.")
+        );
         assert!(describe(500, "<html>").contains("500 Internal Server Error"));
         assert!(describe(200, "<html>").contains("invalid response"));
         assert!(parse_response(StatusCode::NO_CONTENT, b"").is_ok());
@@ -261,14 +328,25 @@ mod tests {
     #[test]
     fn errors_that_may_quote_credentials_are_redacted() {
         for (status, message, expected) in [
-            (500, "failed to execute query: syntax error at or near 'hunter2'", "failed to execute query"),
+            (
+                500,
+                "failed to execute query: syntax error at or near 'hunter2'",
+                "failed to execute query",
+            ),
             (400, "invalid secret_id hunter2", "the message is omitted"),
-            (400, "invalid role or secret ID", "invalid role or secret ID"),
+            (
+                400,
+                "invalid role or secret ID",
+                "invalid role or secret ID",
+            ),
         ] {
             let body = serde_json::json!({ "errors": [message] }).to_string();
             let result = parse_response(StatusCode::from_u16(status).unwrap(), body.as_bytes());
             let error = result.err().unwrap().to_string();
-            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }

@@ -25,7 +25,12 @@ impl LeaseTtl {
     /// Starts a TTL of `seconds`. Zero means that it never expires.
     pub(super) fn new(seconds: u64, is_renewable: bool, now: Instant) -> Self {
         let initial = Duration::from_secs(seconds);
-        Self { granted_at: now, current: (seconds > 0).then_some(initial), initial, is_renewable }
+        Self {
+            granted_at: now,
+            current: (seconds > 0).then_some(initial),
+            initial,
+            is_renewable,
+        }
     }
 
     pub(super) fn record_renewal(&mut self, seconds: u64, now: Instant) {
@@ -40,7 +45,9 @@ impl LeaseTtl {
     }
 
     pub(super) fn due_action(&self, now: Instant) -> DueAction {
-        let Some(current) = self.current else { return DueAction::Wait };
+        let Some(current) = self.current else {
+            return DueAction::Wait;
+        };
         // A shortened TTL means that the maximum TTL is near, and another renewal would fail. Replace the
         // lease now, which leaves time for sessions on the old one to finish.
         if current < self.initial * 9 / 10 {
@@ -65,11 +72,18 @@ mod tests {
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let mut ttl = LeaseTtl::new(60, true, start);
         assert_eq!(
-            [ttl.due_action(at(39)), ttl.due_action(at(40)), ttl.due_action(at(50))],
+            [
+                ttl.due_action(at(39)),
+                ttl.due_action(at(40)),
+                ttl.due_action(at(50))
+            ],
             [DueAction::Wait, DueAction::Renew, DueAction::Replace]
         );
         ttl.record_renewal(60, at(40));
-        assert_eq!([ttl.due_action(at(79)), ttl.due_action(at(80))], [DueAction::Wait, DueAction::Renew]);
+        assert_eq!(
+            [ttl.due_action(at(79)), ttl.due_action(at(80))],
+            [DueAction::Wait, DueAction::Renew]
+        );
         for remaining in [53, 0] {
             ttl.record_renewal(remaining, at(80));
             assert_eq!(ttl.due_action(at(80)), DueAction::Replace);
@@ -81,7 +95,13 @@ mod tests {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let ttl = LeaseTtl::new(60, false, start);
-        assert_eq!([ttl.due_action(at(39)), ttl.due_action(at(40))], [DueAction::Wait, DueAction::Replace]);
-        assert_eq!(LeaseTtl::new(0, true, start).due_action(at(1 << 30)), DueAction::Wait);
+        assert_eq!(
+            [ttl.due_action(at(39)), ttl.due_action(at(40))],
+            [DueAction::Wait, DueAction::Replace]
+        );
+        assert_eq!(
+            LeaseTtl::new(0, true, start).due_action(at(1 << 30)),
+            DueAction::Wait
+        );
     }
 }

@@ -49,7 +49,11 @@ fn client_with_secret(
         "db".parse().unwrap(),
         LocalSecret::for_test(SecretSource::Vault(reference.clone())),
     )]);
-    let config = Arc::new(SecretsConfig { local, site_key: None, vault: Some(Arc::new(vault_config)) });
+    let config = Arc::new(SecretsConfig {
+        local,
+        site_key: None,
+        vault: Some(Arc::new(vault_config)),
+    });
     (VaultClient::new(move || config.clone()), reference)
 }
 
@@ -57,18 +61,25 @@ async fn issue_credentials(State(vault): State<Arc<FakeVault>>) -> Json<Value> {
     let number = vault.issued.fetch_add(1, SeqCst);
     vault.permits.acquire().await.unwrap().forget();
     let data = json!({ "username": format!("v-{number}"), "password": "made" });
-    Json(json!({ "lease_id": "database/creds/app/x", "lease_duration": 60, "renewable": true, "data": data }))
+    Json(
+        json!({ "lease_id": "database/creds/app/x", "lease_duration": 60, "renewable": true, "data": data }),
+    )
 }
 
 #[tokio::test]
 async fn concurrent_lookups_share_one_dynamic_credential() {
-    let vault = Arc::new(FakeVault { issued: AtomicUsize::new(0), permits: Semaphore::new(0) });
+    let vault = Arc::new(FakeVault {
+        issued: AtomicUsize::new(0),
+        permits: Semaphore::new(0),
+    });
     let lookup_self = || async { Json(json!({ "data": { "ttl": 0 } })) };
-    let routes =
-        Router::new().route("/v1/database/creds/app", get(issue_credentials)).with_state(vault.clone());
+    let routes = Router::new()
+        .route("/v1/database/creds/app", get(issue_credentials))
+        .with_state(vault.clone());
     let routes = routes.route("/v1/auth/token/lookup-self", get(lookup_self));
     let folder = tempfile::tempdir().unwrap();
-    let (client, reference) = client_with_secret(&start_server(routes).await, &folder, "database/creds/app");
+    let (client, reference) =
+        client_with_secret(&start_server(routes).await, &folder, "database/creds/app");
     let all = (0..50).map(|_| client.get(&reference, false));
     for secret in futures_util::future::join_all(all).await {
         assert_eq!(secret.unwrap_err().to_string(), "timed out");
@@ -82,9 +93,15 @@ async fn concurrent_lookups_share_one_dynamic_credential() {
         }
     });
     let secret = secret.await.unwrap();
-    assert_eq!((secret.user(), secret.as_slice()), (Some("v-0"), &b"made"[..]));
+    assert_eq!(
+        (secret.user(), secret.as_slice()),
+        (Some("v-0"), &b"made"[..])
+    );
     // A rejected login does not immediately create another user.
-    assert_eq!(client.get(&reference, true).await.unwrap().user(), Some("v-0"));
+    assert_eq!(
+        client.get(&reference, true).await.unwrap().user(),
+        Some("v-0")
+    );
     assert_eq!(vault.issued.load(SeqCst), 1);
 }
 
@@ -108,7 +125,11 @@ async fn finished_lookup(
 async fn standby_redirect_repeats_original_request() {
     let echo_headers = |headers: HeaderMap| async move {
         let message = |name: &str| headers.get(name).unwrap().to_str().unwrap().to_owned();
-        let seen = format!("{} {}", message("x-vault-token"), message("x-vault-namespace"));
+        let seen = format!(
+            "{} {}",
+            message("x-vault-token"),
+            message("x-vault-namespace")
+        );
         Json(json!({ "data": { "password": seen } }))
     };
     let routes = Router::new()
@@ -122,10 +143,19 @@ async fn standby_redirect_repeats_original_request() {
     };
     let address = standby(format!("{active}/v1/sys/seal")).await;
     let (client, reference) = client_with_secret(&address, &folder, "kv/orders#password");
-    assert_eq!(finished_lookup(&client, &reference).await.unwrap().as_slice(), b"the-token team-a");
+    assert_eq!(
+        finished_lookup(&client, &reference)
+            .await
+            .unwrap()
+            .as_slice(),
+        b"the-token team-a"
+    );
 
     let elsewhere = standby("https://127.0.0.1:1/v1/kv/orders".to_owned()).await;
     let (client, reference) = client_with_secret(&elsewhere, &folder, "kv/orders#password");
-    let message = finished_lookup(&client, &reference).await.unwrap_err().to_string();
+    let message = finished_lookup(&client, &reference)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(message.contains("redirected to"), "{message}");
 }

@@ -88,18 +88,24 @@ impl TokenManager {
         }
         let provided = match config.auth_method {
             // Read the token every time, because its provider may have replaced it.
-            VaultAuthMethod::Token => {
-                Some(read_credential(config).await?.ok_or(VaultLoginError::NoCredential)?)
-            }
+            VaultAuthMethod::Token => Some(
+                read_credential(config)
+                    .await?
+                    .ok_or(VaultLoginError::NoCredential)?,
+            ),
             _ => None,
         };
         if let Some((token_config, token)) = &self.token
             && token_config == config
-            && provided.as_ref().is_none_or(|provided| *provided == *token.value)
+            && provided
+                .as_ref()
+                .is_none_or(|provided| *provided == *token.value)
         {
             return Ok(token.clone());
         }
-        let is_backing_off = self.last_login_at.is_some_and(|tried| tried.elapsed() < LOGIN_RETRY_DELAY);
+        let is_backing_off = self
+            .last_login_at
+            .is_some_and(|tried| tried.elapsed() < LOGIN_RETRY_DELAY);
         if let (true, None, Some(last_error)) = (is_backing_off, &provided, &self.last_error) {
             return Err(last_error.clone());
         }
@@ -131,8 +137,10 @@ impl TokenManager {
             let lookup = VaultRequest::get("auth/token/lookup-self");
             async move { rejected.send(config, &lookup).await.err() == Some(VaultError::Forbidden) }
         };
-        let is_current =
-            self.token.as_ref().is_some_and(|(_, token)| token.generation == rejected.generation);
+        let is_current = self
+            .token
+            .as_ref()
+            .is_some_and(|(_, token)| token.generation == rejected.generation);
         if is_current && is_rejected().await {
             tracing::info!("logging in to Vault again because the agent's token was rejected");
             self.token = None;
@@ -142,21 +150,35 @@ impl TokenManager {
     /// Renews the token when that is due. A token that cannot be renewed is discarded, so that the next
     /// request logs in.
     pub(super) async fn renew_if_due(&mut self) {
-        let Some((config, token)) = &mut self.token else { return };
-        if self.renewal_failed_at.is_some_and(|failed| failed.elapsed() < RENEWAL_RETRY_DELAY) {
+        let Some((config, token)) = &mut self.token else {
+            return;
+        };
+        if self
+            .renewal_failed_at
+            .is_some_and(|failed| failed.elapsed() < RENEWAL_RETRY_DELAY)
+        {
             return;
         }
         match token.ttl.due_action(Instant::now()) {
             DueAction::Wait => {}
             DueAction::Renew => {
                 let body = json!({ "increment": format!("{}s", token.ttl.renewal_increment()) });
-                match token.send(config, &VaultRequest::post("auth/token/renew-self", body)).await {
-                    Ok(VaultResponse { auth: Some(auth), .. }) => {
-                        token.ttl.record_renewal(auth.lease_duration, Instant::now());
+                match token
+                    .send(config, &VaultRequest::post("auth/token/renew-self", body))
+                    .await
+                {
+                    Ok(VaultResponse {
+                        auth: Some(auth), ..
+                    }) => {
+                        token
+                            .ttl
+                            .record_renewal(auth.lease_duration, Instant::now());
                     }
                     // Some Vault versions report reaching the maximum TTL as a server error.
                     Ok(_)
-                    | Err(VaultError::Forbidden | VaultError::BadRequest(_) | VaultError::Failed(_)) => {
+                    | Err(
+                        VaultError::Forbidden | VaultError::BadRequest(_) | VaultError::Failed(_),
+                    ) => {
                         self.token = None;
                         self.last_error = None;
                     }
@@ -212,7 +234,10 @@ async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, Vau
             json!({ "role": config.role, "jwt": credential })
         }
     };
-    let mount = config.auth_mount.as_deref().unwrap_or(config.auth_method.as_str());
+    let mount = config
+        .auth_mount
+        .as_deref()
+        .unwrap_or(config.auth_method.as_str());
     let path = format!("auth/{mount}/login");
     let response = send_request(config, None, &VaultRequest::post(&path, body)).await?;
     let auth = response.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
@@ -234,13 +259,24 @@ async fn look_up_token(
     generation: u64,
 ) -> Result<VaultToken, VaultLoginError> {
     let ttl = LeaseTtl::new(0, false, Instant::now());
-    let mut token =
-        VaultToken { value: Arc::new(text), generation, is_from_login: false, is_confirmed: true, ttl };
-    match token.send(config, &VaultRequest::get("auth/token/lookup-self")).await {
+    let mut token = VaultToken {
+        value: Arc::new(text),
+        generation,
+        is_from_login: false,
+        is_confirmed: true,
+        ttl,
+    };
+    match token
+        .send(config, &VaultRequest::get("auth/token/lookup-self"))
+        .await
+    {
         Ok(response) => {
             let data = response.data.unwrap_or_default();
             let seconds = data.get("ttl").and_then(Value::as_u64).unwrap_or_default();
-            let is_renewable = data.get("renewable").and_then(Value::as_bool).unwrap_or_default();
+            let is_renewable = data
+                .get("renewable")
+                .and_then(Value::as_bool)
+                .unwrap_or_default();
             token.ttl = LeaseTtl::new(seconds, is_renewable, Instant::now());
         }
         Err(VaultError::Forbidden) => token.is_confirmed = false,
@@ -249,9 +285,16 @@ async fn look_up_token(
     Ok(token)
 }
 
-async fn read_credential(config: &VaultConfig) -> Result<Option<Zeroizing<String>>, VaultLoginError> {
-    let Some(source) = &config.credential else { return Ok(None) };
-    let bytes = source.read().await.map_err(VaultLoginError::UnreadableCredential)?;
+async fn read_credential(
+    config: &VaultConfig,
+) -> Result<Option<Zeroizing<String>>, VaultLoginError> {
+    let Some(source) = &config.credential else {
+        return Ok(None);
+    };
+    let bytes = source
+        .read()
+        .await
+        .map_err(VaultLoginError::UnreadableCredential)?;
     let text = std::str::from_utf8(&bytes).map_err(|_| VaultLoginError::CredentialNotUtf8)?;
     Ok(Some(Zeroizing::new(text.to_owned())))
 }

@@ -48,8 +48,8 @@ use crate::{
     metrics,
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     sessions::{
-        MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders, bandwidth::BandwidthTask,
-        folders::Folders, local_services::LocalServices,
+        MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders,
+        bandwidth::BandwidthTask, folders::Folders, local_services::LocalServices,
     },
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
     targets::{
@@ -75,12 +75,17 @@ pub enum StartError {
     #[error("failed to initialize TLS")]
     Tls(#[from] TlsError),
     #[error("failed to listen for peer connections on {address}")]
-    Listen { address: SocketAddr, source: io::Error },
+    Listen {
+        address: SocketAddr,
+        source: io::Error,
+    },
     #[error("enrollment failed")]
     Enroll(#[from] EnrollError),
     #[error("failed to open the audit log in the data directory (--data-dir)")]
     AuditLog(#[source] io::Error),
-    #[error("failed to read `agent.pause` in the data directory; delete that file to start without a pause")]
+    #[error(
+        "failed to read `agent.pause` in the data directory; delete that file to start without a pause"
+    )]
     Pause(#[source] io::Error),
     #[error("failed to open the Raft log")]
     Group(#[from] OpenLogError),
@@ -91,7 +96,8 @@ impl StartError {
     /// otherwise.
     pub const fn exit_code(&self) -> u8 {
         match self {
-            Self::Ca { .. } | Self::Enroll(EnrollError::NoToken | EnrollError::TokenFile { .. }) => 2,
+            Self::Ca { .. }
+            | Self::Enroll(EnrollError::NoToken | EnrollError::TokenFile { .. }) => 2,
             Self::Enroll(EnrollError::Rejected(_) | EnrollError::WrongTokenType) => 3,
             Self::Identity(_)
             | Self::Tls(_)
@@ -124,8 +130,10 @@ pub(super) async fn build(
     let extra_ca = load_extra_ca(&config)?;
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
     let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
-    let identity = Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
-    let (peer_address, address_detector) = initial_peer_address(&config, &data_dir, peer_bound).await;
+    let identity =
+        Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
+    let (peer_address, address_detector) =
+        initial_peer_address(&config, &data_dir, peer_bound).await;
     let info = AgentInfo {
         id: identity.ids.agent,
         group: identity.ids.group,
@@ -138,8 +146,8 @@ pub(super) async fn build(
     let egress = EgressPolicy::new(live.subscribe());
     let (relay, relayed_streams) = config.peer_relay.then(RelayEndpoint::new).unzip();
     let peer_paths = PeerPaths::new(relay.clone());
-    let dialer =
-        TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?.with_paths(peer_paths.clone());
+    let dialer = TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?
+        .with_paths(peer_paths.clone());
     let group = open_group(&config, &info, dialer).await?;
     let audit_log = AuditLog::open(&config.data_dir).map_err(StartError::AuditLog)?;
     let initial_config = group.watch_view().borrow().state.signed_config.clone();
@@ -170,14 +178,26 @@ pub(super) async fn build(
         .with_listeners(listeners)
         .with_pause(pause.is_paused.subscribe())
         .with_declaration(config.name.clone(), config.attributes());
-    let limits = SessionLimits { sessions: config.max_sessions, pending_dials: MAX_PENDING_DIALS };
-    let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
-    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
+    let limits = SessionLimits {
+        sessions: config.max_sessions,
+        pending_dials: MAX_PENDING_DIALS,
+    };
+    let sealed_secrets = SealedSecrets {
+        group: info.group,
+        view: group.watch_view(),
+    };
+    let secrets = SecretStore::new(
+        ReloadableConfig::secrets_reader(live.subscribe()),
+        sealed_secrets,
+    );
     let secret_log = audit_log.clone();
     let secrets = secrets.with_observer(move |event| secret_log.record(event.into()));
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let services = LocalServices::new(live.subscribe(), Folders::new(&config.data_dir, group.clone()));
+    let services = LocalServices::new(
+        live.subscribe(),
+        Folders::new(&config.data_dir, group.clone()),
+    );
     let applications = ApplicationClient::new(targets.clone(), secrets, services);
     let (health_checker, probe_channels) = HealthChecker::new(
         group.clone(),
@@ -194,7 +214,10 @@ pub(super) async fn build(
         group.watch_view(),
         live.subscribe(),
         limits,
-        SessionRecorders { tracer, audit_log: audit_log.clone() },
+        SessionRecorders {
+            tracer,
+            audit_log: audit_log.clone(),
+        },
     );
     let bandwidth = BandwidthTask {
         shapers: sessions.shapers(),
@@ -203,7 +226,12 @@ pub(super) async fn build(
         config: live.subscribe(),
     };
     let tls = |client_cert, alpn| {
-        GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
+        GatewayTls::new(
+            identity.gateway_cas.clone(),
+            extra_ca.clone(),
+            client_cert,
+            alpn,
+        )
     };
     let client_cert = || Some(identity.certificate.clone());
     let instance = match takeover {
@@ -215,7 +243,10 @@ pub(super) async fn build(
         None => data_dir.next_instance(SystemTime::now(), rand::random()),
     };
     let number = takeover.map_or(0, |(generation, _)| generation.number);
-    let generation = Generation { boot_id: instance.boot_id, number };
+    let generation = Generation {
+        boot_id: instance.boot_id,
+        number,
+    };
     let disk_monitor = DiskMonitor {
         data_dir: data_dir.clone(),
         identity: identity.clone(),
@@ -223,7 +254,9 @@ pub(super) async fn build(
         audit_log: audit_log.clone(),
         conditions: conditions.clone(),
     };
-    let connector = config.proxy.connector(extra_ca.iter().chain([&identity.gateway_cas]));
+    let connector = config
+        .proxy
+        .connector(extra_ca.iter().chain([&identity.gateway_cas]));
     let connector = GatewayConnector::wrap(connector, &config, egress);
     let gateways = GatewayList::load(&config);
     let failover = |tls| {
@@ -278,7 +311,8 @@ pub(super) async fn build(
         dial_count: Arc::default(),
         certificate_rejected,
     };
-    let (uplink, tunnels, uplink_status) = Uplink::new(tunnel_context, config.tunnels..=config.max_tunnels);
+    let (uplink, tunnels, uplink_status) =
+        Uplink::new(tunnel_context, config.tunnels..=config.max_tunnels);
     let membership = MembershipTask {
         group: group.clone(),
         enrollment_client: client.clone(),
@@ -296,8 +330,12 @@ pub(super) async fn build(
         conditions: conditions.clone(),
         uplink: uplink_status.clone(),
     };
-    let decommission =
-        Decommission { group: group.clone(), enrollment_client: client.clone(), data_dir, agent_id: info.id };
+    let decommission = Decommission {
+        group: group.clone(),
+        enrollment_client: client.clone(),
+        data_dir,
+        agent_id: info.id,
+    };
     let status_reader = StatusReader {
         info: info.clone(),
         gateways,
@@ -310,7 +348,11 @@ pub(super) async fn build(
     };
     let handover = AgentHandover {
         generation,
-        phase: watch::Sender::new(if takeover.is_some() { Phase::Starting } else { Phase::Owner }),
+        phase: watch::Sender::new(if takeover.is_some() {
+            Phase::Starting
+        } else {
+            Phase::Owner
+        }),
         group: group.clone(),
         identity: identity.clone(),
         sessions: sessions.clone(),
@@ -363,8 +405,11 @@ pub(super) async fn build(
 
 /// Publishes the metrics that identify this agent, so that monitoring sees it before it has a tunnel.
 fn record_info_metrics(info: &AgentInfo, name: &str) {
-    let labels =
-        [("group", info.group_name.clone()), ("agent", name.to_owned()), ("id", info.id.to_string())];
+    let labels = [
+        ("group", info.group_name.clone()),
+        ("agent", name.to_owned()),
+        ("id", info.id.to_string()),
+    ];
     ::metrics::gauge!(metrics::INFO, &labels).set(1.0);
     ::metrics::gauge!(metrics::TUNNELS).set(0.0);
 }
@@ -375,7 +420,9 @@ fn bind_peer_listener(
     data_dir: &DataDir,
     conditions: &ProcessConditions,
 ) -> Result<Option<(Listener, SocketAddr)>, StartError> {
-    let Some(address) = config.peer_listen.0 else { return Ok(None) };
+    let Some(address) = config.peer_listen.0 else {
+        return Ok(None);
+    };
     let bound = PeerListener::bind(address, data_dir.last_peer_port())
         .and_then(|socket| socket.local_addr().map(|bound| (socket, bound)));
     let (socket, bound) = match bound {
@@ -409,13 +456,17 @@ async fn load_or_enroll(
     }
     enroll::enroll(config, ca.as_deref(), extra_ca, data_dir, conditions).await?;
     let path = config.data_dir.join("agent.json");
-    Ok(data_dir.load_identity(ca.as_deref())?.ok_or(StoredIdentityError::Missing { path })?)
+    Ok(data_dir
+        .load_identity(ca.as_deref())?
+        .ok_or(StoredIdentityError::Missing { path })?)
 }
 
 /// Warns if the token is for another group. The stored identity takes precedence, so moving an agent to
 /// another group requires an empty data directory.
 fn warn_if_token_is_for_other_group(identity: &AgentIdentity, token: Option<&RegistrationToken>) {
-    let claimed = token.and_then(|token| token.read().ok()).and_then(|text| enroll::claimed_group(&text));
+    let claimed = token
+        .and_then(|token| token.read().ok())
+        .and_then(|text| enroll::claimed_group(&text));
     let own = identity.ids.group;
     if let Some(other) = claimed.filter(|group| *group != own) {
         tracing::warn!(group = %own, token_group = %other, "ignoring the registration token because this agent is already enrolled in a different group");
@@ -426,11 +477,18 @@ fn warn_if_token_is_for_other_group(identity: &AgentIdentity, token: Option<&Reg
 pub(crate) fn load_extra_ca(config: &AgentConfig) -> Result<Option<Arc<TrustStore>>, StartError> {
     let files = config.extra_ca.iter().map(|path| read_ca_file(path));
     let pem = files.collect::<Result<Vec<_>, _>>()?;
-    Ok(if pem.is_empty() { None } else { Some(TrustStore::from_pem(&pem.join("\n"))?) })
+    Ok(if pem.is_empty() {
+        None
+    } else {
+        Some(TrustStore::from_pem(&pem.join("\n"))?)
+    })
 }
 
 pub(crate) fn read_ca_file(path: &Path) -> Result<String, StartError> {
-    text_file::read(path).map_err(|source| StartError::Ca { path: path.to_owned(), source })
+    text_file::read(path).map_err(|source| StartError::Ca {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 async fn open_group(

@@ -70,13 +70,18 @@ impl ConditionTask {
     }
 
     pub(super) fn with_expected_agents(self, expected_agents: watch::Receiver<u32>) -> Self {
-        Self { expected_agents, ..self }
+        Self {
+            expected_agents,
+            ..self
+        }
     }
 
     /// Updates the conditions until `stop` is canceled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         loop {
-            let due = self.no_quorum_at.filter(|_| !self.raised.contains(ConditionKind::NoQuorum));
+            let due = self
+                .no_quorum_at
+                .filter(|_| !self.raised.contains(ConditionKind::NoQuorum));
             tokio::select! {
                 () = sleep_until_deadline(due) => {}
                 () = sleep_until_deadline(self.catch_up_deadline) => {}
@@ -94,7 +99,11 @@ impl ConditionTask {
     fn update(&mut self) {
         let view = self.views.borrow_and_update().clone();
         let uplink = *self.uplink.borrow_and_update();
-        let error = self.outage.borrow_and_update().as_ref().map(|outage| outage.error.clone());
+        let error = self
+            .outage
+            .borrow_and_update()
+            .as_ref()
+            .map(|outage| outage.error.clone());
         let mut current = derive_conditions(&view, uplink, &error.unwrap_or_default());
         let now = Instant::now();
         let due = self.no_quorum_at.unwrap_or(now + NO_QUORUM_DELAY);
@@ -103,22 +112,34 @@ impl ConditionTask {
             current.clear(ConditionKind::NoQuorum);
         }
         let has_caught_up = view.quorum && view.applied >= view.committed;
-        self.catch_up_deadline = self.catch_up_deadline.filter(|deadline| now < *deadline && !has_caught_up);
+        self.catch_up_deadline = self
+            .catch_up_deadline
+            .filter(|deadline| now < *deadline && !has_caught_up);
         if self.catch_up_deadline.is_some() && can_catch_up(&view) {
             current.raise(ConditionKind::CatchingUp, "");
         }
-        let online =
-            view.state.members.keys().filter(|id| **id == view.me || view.reachable_peers.contains(*id));
+        let online = view
+            .state
+            .members
+            .keys()
+            .filter(|id| **id == view.me || view.reachable_peers.contains(*id));
         let online = online.count();
         let expected = *self.expected_agents.borrow_and_update();
         if (1..expected as usize).contains(&online) {
-            current.raise(ConditionKind::FewerAgentsThanExpected, &format!("{online} of {expected}"));
+            current.raise(
+                ConditionKind::FewerAgentsThanExpected,
+                &format!("{online} of {expected}"),
+            );
         }
         // Raise first, so that the agent does not look ready between two critical conditions.
         for condition in current.iter() {
             self.conditions.raise(condition.kind, &condition.detail);
         }
-        for ended in self.raised.iter().filter(|condition| !current.contains(condition.kind)) {
+        for ended in self
+            .raised
+            .iter()
+            .filter(|condition| !current.contains(condition.kind))
+        {
             self.conditions.clear(ended.kind);
         }
         self.raised = current;
@@ -127,9 +148,16 @@ impl ConditionTask {
 
 /// Returns whether this member's Raft runs and reaches enough voters for the group to have a leader.
 fn can_catch_up(view: &GroupView) -> bool {
-    let voters = view.roles.iter().filter(|(_, role)| **role == MembershipRole::Voter);
-    let reached = voters.clone().filter(|(id, _)| **id == view.me || view.reachable_peers.contains(*id));
-    view.error.is_empty() && view.state.members.contains_key(&view.me) && reached.count() * 2 > voters.count()
+    let voters = view
+        .roles
+        .iter()
+        .filter(|(_, role)| **role == MembershipRole::Voter);
+    let reached = voters
+        .clone()
+        .filter(|(id, _)| **id == view.me || view.reachable_peers.contains(*id));
+    view.error.is_empty()
+        && view.state.members.contains_key(&view.me)
+        && reached.count() * 2 > voters.count()
 }
 
 /// Returns the conditions of an agent whose last attempt to open a tunnel failed with `tunnel_error`.
@@ -141,18 +169,38 @@ fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str)
         }
     };
     let members = &view.state.members;
-    let own = members.get(&view.me).map(|member| member.settings.admin_state);
-    let any_enabled = members.values().any(|member| member.settings.admin_state == MemberAdminState::Enabled);
+    let own = members
+        .get(&view.me)
+        .map(|member| member.settings.admin_state);
+    let any_enabled = members
+        .values()
+        .any(|member| member.settings.admin_state == MemberAdminState::Enabled);
     raise_if(uplink.revoked, ConditionKind::Revoked, "");
     if let Some(refusal) = uplink.refusal {
         raise_if(uplink.verified == 0, refusal, tunnel_error);
     }
     raise_if(uplink.verified == 0, ConditionKind::NoTunnel, tunnel_error);
     raise_if(own.is_none(), ConditionKind::NotJoined, "");
-    raise_if(own == Some(MemberAdminState::Disabled), ConditionKind::Disabled, "");
-    raise_if(own == Some(MemberAdminState::Draining), ConditionKind::Drained, "");
-    raise_if(own.is_some() && !any_enabled, ConditionKind::AllAgentsDrained, "");
-    raise_if(own.is_some() && !view.quorum, ConditionKind::NoQuorum, "as seen by this agent");
+    raise_if(
+        own == Some(MemberAdminState::Disabled),
+        ConditionKind::Disabled,
+        "",
+    );
+    raise_if(
+        own == Some(MemberAdminState::Draining),
+        ConditionKind::Drained,
+        "",
+    );
+    raise_if(
+        own.is_some() && !any_enabled,
+        ConditionKind::AllAgentsDrained,
+        "",
+    );
+    raise_if(
+        own.is_some() && !view.quorum,
+        ConditionKind::NoQuorum,
+        "as seen by this agent",
+    );
     conditions
 }
 
@@ -166,9 +214,17 @@ mod tests {
     use super::*;
 
     fn state_with(member: AgentId) -> GroupState {
-        let command =
-            GroupCommand::Join { member, name: "a".into(), peer_address: "a:1".into(), version: "1".into() };
-        let proposal = Proposal { request: RequestId(1), at_ms: 0, command };
+        let command = GroupCommand::Join {
+            member,
+            name: "a".into(),
+            peer_address: "a:1".into(),
+            version: "1".into(),
+        };
+        let proposal = Proposal {
+            request: RequestId(1),
+            at_ms: 0,
+            command,
+        };
         let mut state = GroupState::default();
         state.apply(&proposal).unwrap();
         state
@@ -189,10 +245,17 @@ mod tests {
         };
         let views = watch::Sender::new(view(1, false, 9));
         let conditions = ProcessConditions::default();
-        let uplink = watch::Sender::new(UplinkStatus { verified: 1, ..Default::default() });
+        let uplink = watch::Sender::new(UplinkStatus {
+            verified: 1,
+            ..Default::default()
+        });
         let outage = watch::Sender::new(None);
-        let mut task =
-            ConditionTask::new(conditions.clone(), views.subscribe(), uplink.subscribe(), outage.subscribe());
+        let mut task = ConditionTask::new(
+            conditions.clone(),
+            views.subscribe(),
+            uplink.subscribe(),
+            outage.subscribe(),
+        );
         let steps = [
             (1, false, 9, false),
             (0, false, 9, true),
@@ -216,20 +279,50 @@ mod tests {
         state.members.get_mut(&member).unwrap().settings.admin_state = MemberAdminState::Disabled;
         let disabled = GroupView::new(member, Arc::new(state));
         let offline = UplinkStatus::default();
-        let online = UplinkStatus { verified: 1, ..Default::default() };
-        let refused = |kind| UplinkStatus { refusal: Some(kind), ..offline };
+        let online = UplinkStatus {
+            verified: 1,
+            ..Default::default()
+        };
+        let refused = |kind| UplinkStatus {
+            refusal: Some(kind),
+            ..offline
+        };
         let table = [
             (&enrolled, online, "not_joined", false),
             (&joined, offline, "no_tunnel", false),
-            (&joined, refused(ConditionKind::ProxyRejected), "proxy_rejected", false),
-            (&joined, refused(ConditionKind::IdentityInUse), "identity_in_use", false),
-            (&joined, UplinkStatus { revoked: true, ..offline }, "revoked", false),
+            (
+                &joined,
+                refused(ConditionKind::ProxyRejected),
+                "proxy_rejected",
+                false,
+            ),
+            (
+                &joined,
+                refused(ConditionKind::IdentityInUse),
+                "identity_in_use",
+                false,
+            ),
+            (
+                &joined,
+                UplinkStatus {
+                    revoked: true,
+                    ..offline
+                },
+                "revoked",
+                false,
+            ),
             (&disabled, online, "all_agents_drained", false),
             (&joined, online, "no_quorum", true),
         ];
         for (view, uplink, code, is_ready) in table {
             let conditions = derive_conditions(view, uplink, "");
-            assert_eq!((conditions.worst().unwrap().kind.code(), conditions.is_ready()), (code, is_ready));
+            assert_eq!(
+                (
+                    conditions.worst().unwrap().kind.code(),
+                    conditions.is_ready()
+                ),
+                (code, is_ready)
+            );
         }
     }
 }

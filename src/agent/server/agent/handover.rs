@@ -90,7 +90,10 @@ impl AgentHandover {
         warn_if_not_saved(self.identity.save_certificate());
         let pause_files = self.pause_files.clone().lock_owned().await;
         let log = self.group.release_log().await;
-        *self.released.lock() = Some(ReleasedFiles { _log: log, _pause: pause_files });
+        *self.released.lock() = Some(ReleasedFiles {
+            _log: log,
+            _pause: pause_files,
+        });
         self.phase.send_replace(Phase::Released);
         state
     }
@@ -112,21 +115,41 @@ impl AgentHandover {
     /// # Errors
     ///
     /// Returns the agent's conditions as text if it cannot.
-    pub async fn wait_until_ready_to_replace(&self, predecessor: ReleasedState) -> Result<(), String> {
+    pub async fn wait_until_ready_to_replace(
+        &self,
+        predecessor: ReleasedState,
+    ) -> Result<(), String> {
         let mut conditions = self.conditions.subscribe();
         let can_serve = |now: &ConditionSet| {
             (predecessor.tunnels == 0 || !now.contains(ConditionKind::NoTunnel))
                 && (!predecessor.is_member || self.is_member(now))
         };
         let has_lost_peer_port = !predecessor.lacks_peer_port
-            && self.conditions.current().contains(ConditionKind::PeerPortUnavailable);
-        if timeout(READY_TIMEOUT, conditions.wait_for(can_serve)).await.is_err() || has_lost_peer_port {
+            && self
+                .conditions
+                .current()
+                .contains(ConditionKind::PeerPortUnavailable);
+        if timeout(READY_TIMEOUT, conditions.wait_for(can_serve))
+            .await
+            .is_err()
+            || has_lost_peer_port
+        {
             let conditions = self.conditions.current().without_symptoms();
-            return Err(conditions.to_readiness_text().lines().collect::<Vec<_>>().join("; "));
+            return Err(conditions
+                .to_readiness_text()
+                .lines()
+                .collect::<Vec<_>>()
+                .join("; "));
         }
         let settled = async {
-            let _ = self.uplink.clone().wait_for(|uplink| uplink.verified >= predecessor.tunnels).await;
-            let _ = conditions.wait_for(|now| !now.contains(ConditionKind::CatchingUp)).await;
+            let _ = self
+                .uplink
+                .clone()
+                .wait_for(|uplink| uplink.verified >= predecessor.tunnels)
+                .await;
+            let _ = conditions
+                .wait_for(|now| !now.contains(ConditionKind::CatchingUp))
+                .await;
         };
         let _ = timeout(SETTLE_TIMEOUT, settled).await;
         Ok(())
@@ -162,12 +185,24 @@ impl AgentHandover {
 
     pub(super) async fn wait_for_phase(&self, condition: impl Fn(Phase) -> bool) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.phase.subscribe().wait_for(|phase| condition(*phase)).await;
+        let _ = self
+            .phase
+            .subscribe()
+            .wait_for(|phase| condition(*phase))
+            .await;
     }
 
     /// Runs `task` once this process is sure to stay, unless `stop` is canceled first.
-    pub(super) async fn after_taking_over(self, stop: CancellationToken, task: impl Future<Output = ()>) {
-        if stop.run_until_cancelled(self.wait_for_phase(|phase| phase != Phase::Starting)).await.is_some() {
+    pub(super) async fn after_taking_over(
+        self,
+        stop: CancellationToken,
+        task: impl Future<Output = ()>,
+    ) {
+        if stop
+            .run_until_cancelled(self.wait_for_phase(|phase| phase != Phase::Starting))
+            .await
+            .is_some()
+        {
             task.await;
         }
     }
@@ -184,13 +219,22 @@ impl AgentHandover {
     /// Serves peers whenever this process has Raft. In between, they reconnect and reach the successor.
     pub(super) async fn serve_peers(self, mut listener: PeerListener, stop: CancellationToken) {
         let has_raft = |phase| matches!(phase, Phase::Starting | Phase::Owner);
-        while stop.run_until_cancelled(self.wait_for_phase(has_raft)).await.is_some() {
+        while stop
+            .run_until_cancelled(self.wait_for_phase(has_raft))
+            .await
+            .is_some()
+        {
             let serving = stop.child_token();
             let stop_when_released = async {
-                serving.run_until_cancelled(self.wait_for_phase(|phase| !has_raft(phase))).await;
+                serving
+                    .run_until_cancelled(self.wait_for_phase(|phase| !has_raft(phase)))
+                    .await;
                 serving.cancel();
             };
-            tokio::join!(listener.run(self.group.clone(), serving.clone()), stop_when_released);
+            tokio::join!(
+                listener.run(self.group.clone(), serving.clone()),
+                stop_when_released
+            );
         }
     }
 }

@@ -54,7 +54,10 @@ impl Default for LogBuffer {
             bytes: 0,
             last_seq: crate::time::now_ms(),
         }));
-        Self { ring, verbose: Arc::default() }
+        Self {
+            ring,
+            verbose: Arc::default(),
+        }
     }
 }
 
@@ -68,7 +71,10 @@ impl LogBuffer {
     /// Enables verbose logging for [`VERBOSE_DURATION`], or extends it.
     pub(crate) fn enable_verbose(&self) {
         let mut expires_at = self.verbose.expires_at.lock();
-        if expires_at.replace(Instant::now() + VERBOSE_DURATION).is_some() {
+        if expires_at
+            .replace(Instant::now() + VERBOSE_DURATION)
+            .is_some()
+        {
             return;
         }
         self.verbose.invoke_callback(true);
@@ -87,9 +93,17 @@ impl LogBuffer {
         let ring = self.ring.lock();
         // A reader is ahead only if the clock was set back.
         let after = if after > ring.last_seq { 0 } else { after };
-        let count =
-            usize::try_from(ring.last_seq - after).unwrap_or(usize::MAX).min(limit).min(ring.lines.len());
-        (ring.lines.range(ring.lines.len() - count..).cloned().collect(), ring.last_seq)
+        let count = usize::try_from(ring.last_seq - after)
+            .unwrap_or(usize::MAX)
+            .min(limit)
+            .min(ring.lines.len());
+        (
+            ring.lines
+                .range(ring.lines.len() - count..)
+                .cloned()
+                .collect(),
+            ring.last_seq,
+        )
     }
 }
 
@@ -164,19 +178,41 @@ mod tests {
         let (none, first_seq) = buffer.lines_after(0, 10);
         assert!(none.is_empty() && first_seq > 1_700_000_000_000);
         for number in 1..=3 {
-            buffer.write_all(format!("line {number}\n").as_bytes()).unwrap();
+            buffer
+                .write_all(format!("line {number}\n").as_bytes())
+                .unwrap();
         }
-        assert_eq!(buffer.lines_after(0, 2), (vec!["line 2".to_owned(), "line 3".to_owned()], first_seq + 3));
-        assert_eq!(buffer.lines_after(first_seq + 2, 10), (vec!["line 3".to_owned()], first_seq + 3));
-        assert_eq!(buffer.lines_after(first_seq + 3, 10), (vec![], first_seq + 3));
-        assert_eq!(buffer.lines_after(u64::MAX, 1).0, ["line 3"], "the clock was set back");
+        assert_eq!(
+            buffer.lines_after(0, 2),
+            (
+                vec!["line 2".to_owned(), "line 3".to_owned()],
+                first_seq + 3
+            )
+        );
+        assert_eq!(
+            buffer.lines_after(first_seq + 2, 10),
+            (vec!["line 3".to_owned()], first_seq + 3)
+        );
+        assert_eq!(
+            buffer.lines_after(first_seq + 3, 10),
+            (vec![], first_seq + 3)
+        );
+        assert_eq!(
+            buffer.lines_after(u64::MAX, 1).0,
+            ["line 3"],
+            "the clock was set back"
+        );
         for _ in 0..1_000 {
             buffer.write_all(&[b'x'; 10_000]).unwrap();
         }
         let (lines, last) = buffer.lines_after(0, usize::MAX);
         assert_eq!(
             (lines.len(), lines[0].len(), last),
-            (MAX_BUFFER_SIZE / MAX_LINE_LEN, MAX_LINE_LEN, first_seq + 1_003)
+            (
+                MAX_BUFFER_SIZE / MAX_LINE_LEN,
+                MAX_LINE_LEN,
+                first_seq + 1_003
+            )
         );
     }
 }

@@ -163,7 +163,11 @@ impl StatusReader {
                 name: member.name.clone(),
                 status: status.as_str(),
                 message,
-                role: if view.leader == Some(*id) { "leader" } else { role },
+                role: if view.leader == Some(*id) {
+                    "leader"
+                } else {
+                    role
+                },
                 weight: member.settings.weight,
                 version: member.version.clone(),
             }
@@ -171,13 +175,27 @@ impl StatusReader {
         LocalGroupStatus {
             group: self.info.group_name.clone(),
             agent_id: self.info.id.to_string(),
-            gateways: self.gateways.addresses().iter().map(|address| address.url.to_string()).collect(),
-            gateway_urls: self.gateways.urls_in_use().iter().map(ToString::to_string).collect(),
+            gateways: self
+                .gateways
+                .addresses()
+                .iter()
+                .map(|address| address.url.to_string())
+                .collect(),
+            gateway_urls: self
+                .gateways
+                .urls_in_use()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             gateway_outage: self.outage.borrow().clone(),
             quorum: view.quorum,
             leader: view.leader.as_ref().and_then(name),
             revision: state.revision,
-            conditions: conditions.without_symptoms().iter().map(LocalCondition::from).collect(),
+            conditions: conditions
+                .without_symptoms()
+                .iter()
+                .map(LocalCondition::from)
+                .collect(),
             agents: agents.collect(),
             resources: self.resource_statuses(&view),
             total_resources: state.config.resources.len(),
@@ -190,12 +208,16 @@ impl StatusReader {
     /// Returns the group's config and its recent changes.
     pub fn config_status(&self) -> LocalConfigStatus {
         let state = self.view.borrow().state.clone();
-        let history = state.recent_changes.iter().rev().map(|entry| LocalHistoryEntry {
-            revision: entry.revision,
-            author: entry.author.clone(),
-            create_time: entry.at_ms,
-            diff: entry.diff.clone(),
-        });
+        let history = state
+            .recent_changes
+            .iter()
+            .rev()
+            .map(|entry| LocalHistoryEntry {
+                revision: entry.revision,
+                author: entry.author.clone(),
+                create_time: entry.at_ms,
+                diff: entry.diff.clone(),
+            });
         LocalConfigStatus {
             revision: state.revision,
             document: state.config.to_yaml(),
@@ -207,9 +229,15 @@ impl StatusReader {
         let health_results = self.health_results.borrow();
         let resources = view.state.config.resources.iter().take(MAX_LISTED);
         let statuses = resources.map(|(name, resource)| {
-            let own = health_results.health.get(name).map(|found| (&view.me, found.clone()));
-            let others =
-                view.state.members.keys().filter(|id| **id != view.me && view.state.selects(**id, name));
+            let own = health_results
+                .health
+                .get(name)
+                .map(|found| (&view.me, found.clone()));
+            let others = view
+                .state
+                .members
+                .keys()
+                .filter(|id| **id != view.me && view.state.selects(**id, name));
             let reported = |id| view.state.resource_health.get(id)?.get(name);
             let unhealthy = others.clone().filter_map(|id| {
                 reported(id).map(|reported| (id, (reported.status, reported.detail.clone())))
@@ -219,9 +247,18 @@ impl StatusReader {
             let healthy = others
                 .filter(|id| view.quorum && reported(id).is_none())
                 .map(|id| (id, (HealthState::Up, String::new())));
-            let by_agent = unhealthy.chain(healthy).take(MAX_PEERS_PER_RESOURCE).chain(own);
+            let by_agent = unhealthy
+                .chain(healthy)
+                .take(MAX_PEERS_PER_RESOURCE)
+                .chain(own);
             let by_agent = by_agent.map(|(id, (health, message))| {
-                (id.to_string(), LocalHealthStatus { health: health.into_str(), message })
+                (
+                    id.to_string(),
+                    LocalHealthStatus {
+                        health: health.into_str(),
+                        message,
+                    },
+                )
             });
             LocalResourceStatus {
                 name: name.to_string(),
@@ -244,12 +281,18 @@ fn member_status(
 ) -> (MemberStatus, String) {
     let with_message = |status, reason: &str| (status, reason.to_owned());
     match member.settings.admin_state {
-        MemberAdminState::Disabled => return with_message(MemberStatus::Disabled, "disabled by an operator"),
-        MemberAdminState::Draining => return with_message(MemberStatus::Draining, "drained by an operator"),
+        MemberAdminState::Disabled => {
+            return with_message(MemberStatus::Disabled, "disabled by an operator");
+        }
+        MemberAdminState::Draining => {
+            return with_message(MemberStatus::Draining, "drained by an operator");
+        }
         MemberAdminState::Enabled => {}
     }
     if id == view.me {
-        let mut own = own.iter().filter(|condition| condition.kind.scope() == ConditionScope::Agent);
+        let mut own = own
+            .iter()
+            .filter(|condition| condition.kind.scope() == ConditionScope::Agent);
         return match own.find(|condition| condition.kind.severity() > Severity::Info) {
             None => with_message(MemberStatus::Active, "this agent"),
             Some(condition) => (MemberStatus::Degraded, condition.to_string()),
@@ -263,7 +306,10 @@ fn member_status(
     }
     match member.health.status {
         HealthState::Up => with_message(MemberStatus::Active, ""),
-        health => (MemberStatus::Degraded, format!("reported as {} by its peers", health.into_str())),
+        health => (
+            MemberStatus::Degraded,
+            format!("reported as {} by its peers", health.into_str()),
+        ),
     }
 }
 
@@ -281,7 +327,10 @@ mod tests {
             create_time: 1_700_000_000_250,
             diff: Vec::new(),
         };
-        assert_eq!(serde_json::to_value(change).unwrap()["create_time"], "2023-11-14T22:13:20.25Z");
+        assert_eq!(
+            serde_json::to_value(change).unwrap()["create_time"],
+            "2023-11-14T22:13:20.25Z"
+        );
     }
 
     #[test]
@@ -290,9 +339,15 @@ mod tests {
         let member = |admin_state, health| MemberRecord {
             name: "a".into(),
             peer_address: String::new(),
-            settings: warren_core::group::signed_config::MemberSettings { admin_state, ..Default::default() },
+            settings: warren_core::group::signed_config::MemberSettings {
+                admin_state,
+                ..Default::default()
+            },
             declared_at: 0,
-            health: HealthRecord { status: health, ..HealthRecord::default() },
+            health: HealthRecord {
+                status: health,
+                ..HealthRecord::default()
+            },
             version: String::new(),
             attributes: Default::default(),
         };
@@ -302,7 +357,13 @@ mod tests {
             ..GroupView::new(id(1), Arc::new(GroupState::default()))
         };
         let status = |number, admin_state, health| {
-            member_status(&view, &ConditionSet::default(), id(number), &member(admin_state, health)).0
+            member_status(
+                &view,
+                &ConditionSet::default(),
+                id(number),
+                &member(admin_state, health),
+            )
+            .0
         };
         let on = MemberAdminState::Enabled;
         let up = HealthState::Up;
@@ -315,6 +376,9 @@ mod tests {
         assert_eq!(status(2, on, HealthState::Suspect), MemberStatus::Degraded);
         assert_eq!(status(3, on, up), MemberStatus::NoResponse);
         assert_eq!(status(4, on, up), MemberStatus::NoResponse);
-        assert_eq!(status(3, MemberAdminState::Disabled, up), MemberStatus::Disabled);
+        assert_eq!(
+            status(3, MemberAdminState::Disabled, up),
+            MemberStatus::Disabled
+        );
     }
 }

@@ -24,7 +24,12 @@ use crate::{
     },
 };
 
-fn overrides(gateway: &FakeGateway, site: &TestSite, name: &str, token: Option<&str>) -> ConfigOverrides {
+fn overrides(
+    gateway: &FakeGateway,
+    site: &TestSite,
+    name: &str,
+    token: Option<&str>,
+) -> ConfigOverrides {
     ConfigOverrides::default().with(serde_json::json!({
         "data_dir": site.path(name),
         "gateways": [gateway.url],
@@ -46,7 +51,12 @@ struct RunningAgent {
 }
 
 async fn start_agent(overrides: ConfigOverrides) -> RunningAgent {
-    let agent = Agent::build(AgentConfig::load(None, overrides).unwrap(), Tracer::default()).await.unwrap();
+    let agent = Agent::build(
+        AgentConfig::load(None, overrides).unwrap(),
+        Tracer::default(),
+    )
+    .await
+    .unwrap();
     let drain = CancellationToken::new();
     let stop = CancellationToken::new();
     let (reload, reloads) = mpsc::channel(1);
@@ -54,7 +64,14 @@ async fn start_agent(overrides: ConfigOverrides) -> RunningAgent {
     let readiness = agent.watch_conditions();
     let task = tokio::spawn(agent.run(drain.clone(), stop.clone(), reloads));
     let ready = timeout(TEST_TIMEOUT, ready).await.unwrap();
-    RunningAgent { ready, readiness, drain, stop, task, _reload: reload }
+    RunningAgent {
+        ready,
+        readiness,
+        drain,
+        stop,
+        task,
+        _reload: reload,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +95,10 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     assert!(running.readiness.borrow().is_ready());
 
     install_db(&tunnel, target).await;
-    let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("db") };
+    let request = OpenRequest {
+        min_revision: 1,
+        ..OpenRequest::resource("db")
+    };
     let mut session = open_with_retry(&tunnel, request).await;
     session.write_all(b"before").await.unwrap();
     let mut bytes = [0; 6];
@@ -90,10 +110,25 @@ async fn agent_enrolls_serves_drains_and_restarts() {
         (gateway.next_tunnel().await, gateway.next_tunnel().await)
     });
     let mut status = tunnel.status();
-    timeout(TEST_TIMEOUT, status.wait_for(|status| status.peer_drain.is_some())).await.unwrap().unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        status.wait_for(|status| status.peer_drain.is_some()),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     assert!(!running.readiness.borrow().is_ready());
     let refused = tunnel.open(OpenRequest::resource("db")).await;
-    assert!(matches!(refused, Err(OpenError::Rejected { result: OpenResult::Draining, .. })), "{refused:?}");
+    assert!(
+        matches!(
+            refused,
+            Err(OpenError::Rejected {
+                result: OpenResult::Draining,
+                ..
+            })
+        ),
+        "{refused:?}"
+    );
     session.write_all(b"during").await.unwrap();
     session.read_exact(&mut bytes).await.unwrap();
     assert_eq!(&bytes, b"during");
@@ -103,7 +138,11 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     let settings = overrides(&gateway, &site, "db", Some("spent"));
     let (restarted, _tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
     assert_eq!(restarted.ready, running.ready, "same id, same peer port");
-    assert_eq!(gateway.enrollment_count(), 2, "each agent uses the token once");
+    assert_eq!(
+        gateway.enrollment_count(),
+        2,
+        "each agent uses the token once"
+    );
     for agent in [restarted, successor] {
         agent.stop.cancel();
         timeout(TEST_TIMEOUT, agent.task).await.unwrap().unwrap();
@@ -112,16 +151,24 @@ async fn agent_enrolls_serves_drains_and_restarts() {
 
 /// Installs the resource that a gateway would create for the agent's declaration.
 async fn install_db(tunnel: &warren_tunnel::TunnelHandle, target: std::net::SocketAddr) {
-    let mut session = Some(TokioIo::new(tunnel.open(OpenRequest::control()).await.unwrap()));
+    let mut session = Some(TokioIo::new(
+        tunnel.open(OpenRequest::control()).await.unwrap(),
+    ));
     let connector = tower::service_fn(move |_| {
         std::future::ready(session.take().ok_or_else(|| std::io::Error::other("taken")))
     });
-    let channel = Endpoint::from_static("http://agent").connect_with_connector(connector).await.unwrap();
+    let channel = Endpoint::from_static("http://agent")
+        .connect_with_connector(connector)
+        .await
+        .unwrap();
     let db = Resource::new(target.to_string().parse().unwrap());
     let config = with_signed_resource(&Default::default(), GroupId::from_random(1), "db", db);
     let update = serde_json::to_vec(&config).unwrap().into();
     ControlClient::new(channel)
-        .install_config(v1::InstallConfigRequest { update, is_catch_up: false })
+        .install_config(v1::InstallConfigRequest {
+            update,
+            is_catch_up: false,
+        })
         .await
         .unwrap();
 }
@@ -168,10 +215,19 @@ async fn rejected_token_fails_startup_with_reason() {
     let error = Agent::build(config, Tracer::default()).await.unwrap_err();
     assert_eq!(error.exit_code(), 3);
     let message = crate::identity::enrollment_client::error_chain(&error);
-    assert!(message.contains("token_rotated") && message.contains("rotated away"), "{message}");
+    assert!(
+        message.contains("token_rotated") && message.contains("rotated away"),
+        "{message}"
+    );
 
     let config = AgentConfig::load(None, overrides(&gateway, &site, "b", None)).unwrap();
-    assert_eq!(Agent::build(config, Tracer::default()).await.unwrap_err().exit_code(), 2);
+    assert_eq!(
+        Agent::build(config, Tracer::default())
+            .await
+            .unwrap_err()
+            .exit_code(),
+        2
+    );
 }
 
 #[tokio::test]
@@ -179,7 +235,8 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     let site = Arc::new(TestSite::new());
     let gateway = FakeGateway::start(site.clone(), 1).await;
     gateway.require_approval(u32::MAX);
-    let config = AgentConfig::load(None, overrides(&gateway, &site, "a", Some(VALID_TOKEN))).unwrap();
+    let config =
+        AgentConfig::load(None, overrides(&gateway, &site, "a", Some(VALID_TOKEN))).unwrap();
     let conditions = ProcessConditions::default();
     let kind = ConditionKind::AwaitingApproval;
     let mut raised = conditions.subscribe();
@@ -190,21 +247,37 @@ async fn enrollment_waits_for_approval_and_reports_it() {
         conditions,
         None,
     ));
-    let raised =
-        timeout(TEST_TIMEOUT, raised.wait_for(|now| now.contains(kind))).await.unwrap().unwrap().clone();
+    let raised = timeout(TEST_TIMEOUT, raised.wait_for(|now| now.contains(kind)))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
     let message = &raised.get(kind).unwrap().detail;
-    assert_eq!(message, "agt-1 needs approval (run `warren agents approve agt-1`)");
+    assert_eq!(
+        message,
+        "agt-1 needs approval (run `warren agents approve agt-1`)"
+    );
     let report = crate::doctor::run_doctor(
         &config,
         crate::doctor::DoctorOptions::with_timeout(TEST_TIMEOUT),
         &mut |_| (),
     )
     .await;
-    let identity =
-        report.checks.iter().find(|check| check.name == crate::doctor::CheckKind::Identity).unwrap();
-    assert!(identity.message.contains("warren agents approve agt-1"), "{identity:?}");
+    let identity = report
+        .checks
+        .iter()
+        .find(|check| check.name == crate::doctor::CheckKind::Identity)
+        .unwrap();
+    assert!(
+        identity.message.contains("warren agents approve agt-1"),
+        "{identity:?}"
+    );
     gateway.require_approval(1);
-    timeout(TEST_TIMEOUT, building).await.unwrap().unwrap().unwrap();
+    timeout(TEST_TIMEOUT, building)
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     assert_eq!(gateway.enrollment_count(), 1);
     assert!(!site.path("a").join("pending-approval").exists());
 }
@@ -215,15 +288,31 @@ async fn enrollment_retries_while_gateway_is_unreachable() {
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let mut settings = overrides(&gateway, &site, "a", Some(VALID_TOKEN));
     let unreachable = format!("https://{}", closed_port());
-    settings.keys.add(serde_json::json!({"gateways": [unreachable]}));
-    let build = Agent::build(AgentConfig::load(None, settings.clone()).unwrap(), Tracer::default());
-    assert!(timeout(Duration::from_secs(2), build).await.is_err(), "enrollment should still be retrying");
+    settings
+        .keys
+        .add(serde_json::json!({"gateways": [unreachable]}));
+    let build = Agent::build(
+        AgentConfig::load(None, settings.clone()).unwrap(),
+        Tracer::default(),
+    );
+    assert!(
+        timeout(Duration::from_secs(2), build).await.is_err(),
+        "enrollment should still be retrying"
+    );
     // With a second, reachable gateway, enrollment succeeds.
-    settings.keys.add(serde_json::json!({"gateways": [unreachable, gateway.url]}));
-    timeout(TEST_TIMEOUT, Agent::build(AgentConfig::load(None, settings).unwrap(), Tracer::default()))
-        .await
-        .unwrap()
-        .unwrap();
+    settings
+        .keys
+        .add(serde_json::json!({"gateways": [unreachable, gateway.url]}));
+    timeout(
+        TEST_TIMEOUT,
+        Agent::build(
+            AgentConfig::load(None, settings).unwrap(),
+            Tracer::default(),
+        ),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     assert_eq!(gateway.enrollment_count(), 1);
 }
 
@@ -236,10 +325,13 @@ async fn revoked_agent_is_not_ready() {
     gateway.revoke_all();
     tunnel.close(warren_tunnel::CloseReason::Revoked, "revoked by ann");
     let mut readiness = running.readiness.clone();
-    timeout(TEST_TIMEOUT, readiness.wait_for(|readiness| readiness.contains(ConditionKind::Revoked)))
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        readiness.wait_for(|readiness| readiness.contains(ConditionKind::Revoked)),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     assert!(!readiness.borrow().is_ready());
     running.stop.cancel();
     timeout(TEST_TIMEOUT, running.task).await.unwrap().unwrap();
@@ -258,10 +350,15 @@ async fn drain_timeout_resets_remaining_sessions() {
     }));
     let (running, tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
     install_db(&tunnel, target).await;
-    let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("db") };
+    let request = OpenRequest {
+        min_revision: 1,
+        ..OpenRequest::resource("db")
+    };
     let session = open_with_retry(&tunnel, request).await;
     running.drain.cancel();
-    let cut = timeout(TEST_TIMEOUT, session.wait_for_reset()).await.unwrap();
+    let cut = timeout(TEST_TIMEOUT, session.wait_for_reset())
+        .await
+        .unwrap();
     assert_eq!(cut.reason, warren_tunnel::ResetReason::Draining);
     timeout(TEST_TIMEOUT, running.task).await.unwrap().unwrap();
 }

@@ -19,13 +19,23 @@ pub(crate) async fn record_config_changes(
     loop {
         let view = views.borrow_and_update().clone();
         if view.state.signed_config.version() != logged.version() {
-            describe_changes(&logged, &view.state).into_iter().for_each(|entry| log.record(entry));
+            describe_changes(&logged, &view.state)
+                .into_iter()
+                .for_each(|entry| log.record(entry));
             logged = view.state.signed_config.clone();
         }
-        if view.epoch != logged_members.0 || !view.state.members.keys().eq(logged_members.1.keys()) {
-            let members: BTreeMap<_, _> =
-                view.state.members.iter().map(|(id, member)| (*id, member.name.clone())).collect();
-            log.record(AuditEntry::MembersChanged { epoch: view.epoch, members: members.clone() });
+        if view.epoch != logged_members.0 || !view.state.members.keys().eq(logged_members.1.keys())
+        {
+            let members: BTreeMap<_, _> = view
+                .state
+                .members
+                .iter()
+                .map(|(id, member)| (*id, member.name.clone()))
+                .collect();
+            log.record(AuditEntry::MembersChanged {
+                epoch: view.epoch,
+                members: members.clone(),
+            });
             logged_members = (view.epoch, members);
         }
         drop(view);
@@ -42,8 +52,15 @@ fn describe_changes(old: &SignedConfig, state: &GroupState) -> Vec<AuditEntry> {
     let mut entries = Vec::new();
     let mut previous_revision = old.revision();
     let mut latest_author = None;
-    for change in state.recent_changes.iter().filter(|change| change.revision > old.revision()) {
-        let gateway_claims = Some(AuthorClaims { author: change.author.clone(), time: change.at_ms });
+    for change in state
+        .recent_changes
+        .iter()
+        .filter(|change| change.revision > old.revision())
+    {
+        let gateway_claims = Some(AuthorClaims {
+            author: change.author.clone(),
+            time: change.at_ms,
+        });
         if change.revision == state.revision {
             latest_author = gateway_claims;
             break;

@@ -166,8 +166,16 @@ impl From<SecretEvent<'_>> for AuditEntry {
         let secret = event.secret.clone();
         let recipient = event.recipient;
         match event.result {
-            Ok(usage) => Self::SecretUsed { secret, recipient, usage: usage.to_string() },
-            Err(rule) => Self::SecretRefused { secret, recipient, rule },
+            Ok(usage) => Self::SecretUsed {
+                secret,
+                recipient,
+                usage: usage.to_string(),
+            },
+            Err(rule) => Self::SecretRefused {
+                secret,
+                recipient,
+                rule,
+            },
         }
     }
 }
@@ -211,18 +219,30 @@ impl AuditedSession {
     pub(crate) fn open(log: &AuditLog, session: SessionTarget) -> Self {
         let session = Arc::new(session);
         log.record(AuditEntry::SessionOpened(session.clone()));
-        Self { log: log.clone(), session, opened: Instant::now() }
+        Self {
+            log: log.clone(),
+            session,
+            opened: Instant::now(),
+        }
     }
 
     /// `path` must not include the query, which may hold a secret.
     pub(crate) fn record_request(&self, method: &str, path: &str) {
         let method = truncate(method, MAX_PATH_BYTES).into_owned();
         let path = truncate(path, MAX_PATH_BYTES).into_owned();
-        self.log.record(AuditEntry::HttpRequest { session: self.session.clone(), method, path });
+        self.log.record(AuditEntry::HttpRequest {
+            session: self.session.clone(),
+            method,
+            path,
+        });
     }
 
     pub(crate) fn close(&self, summary: SessionSummary) {
         let duration_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.log.record(AuditEntry::SessionClosed { session: self.session.clone(), summary, duration_ms });
+        self.log.record(AuditEntry::SessionClosed {
+            session: self.session.clone(),
+            summary,
+            duration_ms,
+        });
     }
 }

@@ -93,9 +93,14 @@ pub(super) fn build_command_sets(
     let mut sets = BTreeMap::new();
     for (set, commands) in sections.clone() {
         if commands.keys().any(|name| name.as_str() == MCP_PATH) {
-            root.report(&format!("commands.{set}.{MCP_PATH}"), "this name is reserved for the MCP endpoint");
+            root.report(
+                &format!("commands.{set}.{MCP_PATH}"),
+                "this name is reserved for the MCP endpoint",
+            );
         }
-        let commands = commands.into_iter().filter_map(|(name, command)| Some((name, command.spec?)));
+        let commands = commands
+            .into_iter()
+            .filter_map(|(name, command)| Some((name, command.spec?)));
         sets.insert(set, commands.collect());
     }
     sets
@@ -108,17 +113,24 @@ struct Argument(CommandArgument);
 impl ConfigValue for Argument {
     fn read(reader: ValueReader<'_>) -> Option<Self> {
         if !reader.value.is_object() {
-            return Some(Self(CommandArgument { value: reader.string()?, condition: None }));
+            return Some(Self(CommandArgument {
+                value: reader.string()?,
+                condition: None,
+            }));
         }
         if reader.value["value"].is_null() || reader.value["if"].is_null() {
             // YAML reads an unquoted `{table}` as a mapping.
-            return reader.reject("expected a string in quotes, or {value: ARGUMENT, if: PARAMETER}");
+            return reader
+                .reject("expected a string in quotes, or {value: ARGUMENT, if: PARAMETER}");
         }
         let mut section = reader.section();
         let value = section.string("value");
         let condition = section.string("if");
         section.finish();
-        Some(Self(CommandArgument { value: value?, condition }))
+        Some(Self(CommandArgument {
+            value: value?,
+            condition,
+        }))
     }
 
     fn to_value(&self) -> Value {

@@ -34,17 +34,40 @@ fn check_absolute(path: &str) -> Result<(), String> {
 }
 
 fn require_unix(_: &str) -> Result<(), String> {
-    if cfg!(unix) { Ok(()) } else { Err("not supported on Windows; use a disk quota instead".into()) }
+    if cfg!(unix) {
+        Ok(())
+    } else {
+        Err("not supported on Windows; use a disk quota instead".into())
+    }
 }
 
-pub(super) fn build_folders(sections: &BTreeMap<Name, FolderSection>) -> BTreeMap<Name, FolderConfig> {
+pub(super) fn build_folders(
+    sections: &BTreeMap<Name, FolderSection>,
+) -> BTreeMap<Name, FolderConfig> {
     let mut folders = BTreeMap::new();
-    for (name, FolderSection { path, writable, max_file_size, min_free_space }) in sections.clone() {
+    for (
+        name,
+        FolderSection {
+            path,
+            writable,
+            max_file_size,
+            min_free_space,
+        },
+    ) in sections.clone()
+    {
         let limits = WriteLimits {
             max_file_size: max_file_size.map(|size| size.0),
             min_free_space: min_free_space.map(|size| size.0),
         };
-        folders.insert(name, FolderConfig { path, writable, limits, protected: Vec::new() });
+        folders.insert(
+            name,
+            FolderConfig {
+                path,
+                writable,
+                limits,
+                protected: Vec::new(),
+            },
+        );
     }
     folders
 }

@@ -61,13 +61,21 @@ impl FromStr for PodName {
             return Err(invalid());
         }
         let ordinal = ordinal.parse().map_err(|_| invalid())?;
-        Ok(Self { namespace: namespace.to_owned(), stateful_set: set.to_owned(), ordinal })
+        Ok(Self {
+            namespace: namespace.to_owned(),
+            stateful_set: set.to_owned(),
+            ordinal,
+        })
     }
 }
 
 impl std::fmt::Display for PodName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}-{}", self.namespace, self.stateful_set, self.ordinal)
+        write!(
+            f,
+            "{}/{}-{}",
+            self.namespace, self.stateful_set, self.ordinal
+        )
     }
 }
 
@@ -79,7 +87,11 @@ mod tests {
     fn pod_name_parses_namespace_set_and_ordinal() {
         let pod: PodName = "site/warren-agent-12".parse().unwrap();
         assert_eq!(
-            (pod.namespace.as_str(), pod.stateful_set.as_str(), pod.ordinal),
+            (
+                pod.namespace.as_str(),
+                pod.stateful_set.as_str(),
+                pod.ordinal
+            ),
             ("site", "warren-agent", 12)
         );
         assert_eq!(pod.to_string(), "site/warren-agent-12");

@@ -36,7 +36,10 @@ pub(super) fn protect_agent_files(
     // A folder that is not checked in time is still checked whenever it is opened.
     let _ = thread::Builder::new().spawn(move || {
         // A relative path has been reported already.
-        for (name, folder) in folders.into_iter().filter(|(_, folder)| folder.path.is_absolute()) {
+        for (name, folder) in folders
+            .into_iter()
+            .filter(|(_, folder)| folder.path.is_absolute())
+        {
             if let Err(error) = folder.check_overlap() {
                 let _ = sender.send((name, error));
             }
@@ -54,46 +57,93 @@ fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
     let mut paths = Vec::new();
     let mut add = |description: &str, path: Option<&Path>, is_public| {
         let description = description.to_owned();
-        paths.extend(path.map(|path| ProtectedPath { description, path: path.to_owned(), is_public }));
+        paths.extend(path.map(|path| ProtectedPath {
+            description,
+            path: path.to_owned(),
+            is_public,
+        }));
     };
     add("the site key", live.site_key_file.as_deref(), false);
     add("the data directory", Some(config.data_dir.as_path()), false);
     add("the config file", config.source.file.as_deref(), false);
-    add("the registration token", config.token.as_ref().and_then(RegistrationToken::file), false);
-    add("the agent's environment", cfg!(target_os = "linux").then(|| Path::new("/proc")), false);
-    let proxy_password = config.proxy.proxy.as_ref().and_then(|proxy| proxy.password_file());
-    add("the proxy password", proxy_password.map(|path| path.as_path()), false);
-    let account = config.kubernetes.as_ref().map(|kubernetes| kubernetes.service_account_dir.as_path());
+    add(
+        "the registration token",
+        config.token.as_ref().and_then(RegistrationToken::file),
+        false,
+    );
+    add(
+        "the agent's environment",
+        cfg!(target_os = "linux").then(|| Path::new("/proc")),
+        false,
+    );
+    let proxy_password = config
+        .proxy
+        .proxy
+        .as_ref()
+        .and_then(|proxy| proxy.password_file());
+    add(
+        "the proxy password",
+        proxy_password.map(|path| path.as_path()),
+        false,
+    );
+    let account = config
+        .kubernetes
+        .as_ref()
+        .map(|kubernetes| kubernetes.service_account_dir.as_path());
     add("the Kubernetes service account", account, false);
     for header in &config.otlp.headers {
         add("an OTLP header", header.file(), false);
     }
     let vault = live.secrets.vault.as_deref();
-    let secrets =
-        live.secrets.local.iter().map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
+    let secrets = live
+        .secrets
+        .local
+        .iter()
+        .map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
     let credential = vault.and_then(|vault| vault.credential.as_ref());
-    for (name, source) in secrets.chain(credential.map(|source| ("the Vault credential".to_owned(), source)))
+    for (name, source) in
+        secrets.chain(credential.map(|source| ("the Vault credential".to_owned(), source)))
     {
         match source {
             SecretSource::File(path) => add(&name, Some(path.as_path()), false),
             SecretSource::Exec(argv) => {
-                let program = argv.first().map(Path::new).filter(|program| program.is_absolute());
+                let program = argv
+                    .first()
+                    .map(Path::new)
+                    .filter(|program| program.is_absolute());
                 add(&format!("the executable for {name}"), program, true);
             }
             SecretSource::Env(_) | SecretSource::Vault(_) => {}
         }
     }
     let vault_ca = vault.and_then(|vault| vault.ca.as_ref());
-    let server_cas = live.secrets.local.values().filter_map(|secret| secret.server_ca_path.as_ref());
-    for path in
-        config.ca.iter().chain(&config.extra_ca).chain(&config.otlp.ca).chain(vault_ca).chain(server_cas)
+    let server_cas = live
+        .secrets
+        .local
+        .values()
+        .filter_map(|secret| secret.server_ca_path.as_ref());
+    for path in config
+        .ca
+        .iter()
+        .chain(&config.extra_ca)
+        .chain(&config.otlp.ca)
+        .chain(vault_ca)
+        .chain(server_cas)
     {
         add("a CA certificate", Some(path.as_path()), true);
     }
     for (name, command) in live.commands.values().flatten() {
-        add(&format!("the executable of command `{name}`"), Some(Path::new(command.executable())), true);
+        add(
+            &format!("the executable of command `{name}`"),
+            Some(Path::new(command.executable())),
+            true,
+        );
     }
-    add("the agent's binary", env::current_exe().ok().as_deref(), true);
+    add(
+        "the agent's binary",
+        env::current_exe().ok().as_deref(),
+        true,
+    );
     paths
 }
 
@@ -110,23 +160,53 @@ mod tests {
         let share = root.path().join("share");
         fs::create_dir(&share).unwrap();
         let write = |folder: &Path, extra_yaml: &str| {
-            let folders = format!("folders: {{f: {{path: '{}', writable: true}}}}", folder.display());
+            let folders = format!(
+                "folders: {{f: {{path: '{}', writable: true}}}}",
+                folder.display()
+            );
             let extra_yaml = extra_yaml.replace("SHARE", share.to_str().unwrap());
-            fs::write(&file, format!("gateways: [https://gateway]\n{folders}\n{extra_yaml}")).unwrap();
+            fs::write(
+                &file,
+                format!("gateways: [https://gateway]\n{folders}\n{extra_yaml}"),
+            )
+            .unwrap();
         };
         let load = || AgentConfig::load(Some(&file), ConfigOverrides::default());
         for (folder, extra_yaml, expected) in [
             (root.path(), "", "the config file"),
-            (share.as_path(), "data_dir: SHARE/data", "the data directory"),
-            (share.join("raft").as_path(), "data_dir: SHARE", "the data directory"),
+            (
+                share.as_path(),
+                "data_dir: SHARE/data",
+                "the data directory",
+            ),
+            (
+                share.join("raft").as_path(),
+                "data_dir: SHARE",
+                "the data directory",
+            ),
             (share.as_path(), "site_key: SHARE/site.key", "the site key"),
-            (share.as_path(), "token: '@SHARE/token'", "the registration token"),
-            (share.as_path(), "secrets: {db: {source: 'file:SHARE/db', for: 'db:1'}}", "secret `db`"),
-            (share.as_path(), "commands: {tools: {a: {run: [SHARE/a]}}}", "the executable of command `a`"),
+            (
+                share.as_path(),
+                "token: '@SHARE/token'",
+                "the registration token",
+            ),
+            (
+                share.as_path(),
+                "secrets: {db: {source: 'file:SHARE/db', for: 'db:1'}}",
+                "secret `db`",
+            ),
+            (
+                share.as_path(),
+                "commands: {tools: {a: {run: [SHARE/a]}}}",
+                "the executable of command `a`",
+            ),
         ] {
             write(folder, extra_yaml);
             let error = load().unwrap_err().to_string();
-            assert!(error.contains(&format!("folders.f.path: the folder overlaps {expected}")), "{error}");
+            assert!(
+                error.contains(&format!("folders.f.path: the folder overlaps {expected}")),
+                "{error}"
+            );
         }
 
         // The running agent keeps using its old data directory.

@@ -81,7 +81,12 @@ impl ProxySettings {
     ) -> Arc<dyn Connector> {
         match self.via_proxy() {
             Some(via_proxy) => Arc::new(
-                via_proxy.with_cas(trusted.into_iter().flat_map(|it| it.third_party_roots()).collect()),
+                via_proxy.with_cas(
+                    trusted
+                        .into_iter()
+                        .flat_map(|it| it.third_party_roots())
+                        .collect(),
+                ),
             ),
             None => Arc::new(Direct),
         }
@@ -89,7 +94,9 @@ impl ProxySettings {
 
     /// Returns the proxy with its bypass list, if there is a proxy.
     pub(super) fn via_proxy(&self) -> Option<ViaProxy> {
-        self.proxy.clone().map(|proxy| ViaProxy::new(proxy, self.no_proxy.clone()))
+        self.proxy
+            .clone()
+            .map(|proxy| ViaProxy::new(proxy, self.no_proxy.clone()))
     }
 
     /// Returns the host and port to dial for `gateway`: the proxy's, or the gateway's own.
@@ -102,7 +109,9 @@ impl ProxySettings {
 
     /// Returns the proxy to use for `gateway`, if any.
     pub(crate) fn proxy_for(&self, gateway: &GatewayUrl) -> Option<&Proxy> {
-        self.proxy.as_ref().filter(|_| !self.bypasses_proxy(gateway))
+        self.proxy
+            .as_ref()
+            .filter(|_| !self.bypasses_proxy(gateway))
     }
 
     /// Logs how each gateway is reached.
@@ -132,7 +141,9 @@ impl ProxySettings {
     }
 
     fn is_in_bypass_list(&self, host: &str, port: u16) -> bool {
-        self.no_proxy.iter().any(|pattern| pattern.matches(host, None, port))
+        self.no_proxy
+            .iter()
+            .any(|pattern| pattern.matches(host, None, port))
     }
 
     /// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then standard
@@ -144,7 +155,11 @@ impl ProxySettings {
             // An invalid entry has been reported.
             let _ = proxy_env::add_no_proxy_entry(&mut self.no_proxy, entry);
         }
-        match (&overrides.proxy, self.url.take(), &overrides.environment_proxy) {
+        match (
+            &overrides.proxy,
+            self.url.take(),
+            &overrides.environment_proxy,
+        ) {
             (Some(ProxyUrl { source, url }), ..) => {
                 root.problems().mark_overridden("proxy");
                 self.select(root, "proxy", source, url);
@@ -191,7 +206,10 @@ impl ProxySettings {
         if let Some(path) = &self.password_file
             && let Err(error) = text_file::read(path)
         {
-            root.report("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));
+            root.report(
+                "proxy.password_file",
+                format!("failed to read `{}`: {error}", path.display()),
+            );
         }
     }
 }

@@ -25,16 +25,29 @@ use super::{
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started with.
-pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
-    let origin = source.file.as_ref().map_or("agent configuration".into(), |path| path.display().to_string());
+pub(super) fn load(
+    source: ConfigSource,
+    running: Option<&AgentConfig>,
+) -> Result<AgentConfig, ConfigError> {
+    let origin = source
+        .file
+        .as_ref()
+        .map_or("agent configuration".into(), |path| {
+            path.display().to_string()
+        });
     let text = match &source.file {
         Some(path) => text_file::read(path).map_err(|error| {
-            ConfigError::for_document(&origin, format_args!("failed to read the config file: {error}"))
+            ConfigError::for_document(
+                &origin,
+                format_args!("failed to read the config file: {error}"),
+            )
         })?,
         None => String::new(),
     };
     let mut keys = source.overrides.keys.clone();
-    keys.add(json!({"site_key": source.overrides.site_key.as_ref().and_then(SiteKeyArgument::file)}));
+    keys.add(
+        json!({"site_key": source.overrides.site_key.as_ref().and_then(SiteKeyArgument::file)}),
+    );
     keys.read_file(&origin, &text, |root| {
         complete_document(root.keys_mut(), &source.overrides);
         let mut config = AgentConfig::read_or_default(root);
@@ -70,7 +83,10 @@ pub(super) fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>)
     if config.labels.len() > MAX_LABELS {
         root.report(
             "labels",
-            format!("too many labels ({}); the limit is {MAX_LABELS}", config.labels.len()),
+            format!(
+                "too many labels ({}); the limit is {MAX_LABELS}",
+                config.labels.len()
+            ),
         );
     }
     if config.peer_listen.0.is_none() && !config.peer_relay {
@@ -95,8 +111,14 @@ pub(super) fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>)
 
 pub(super) fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) {
     root.reject_empty_list("egress.allow", EgressRules::EMPTY_ALLOW_ADVICE);
-    root.reject_empty_list("egress.peers", "list the addresses of the other agents, or remove the key");
-    config.egress = EgressRules { allow: config.egress_allow.clone(), deny: config.egress_deny.clone() };
+    root.reject_empty_list(
+        "egress.peers",
+        "list the addresses of the other agents, or remove the key",
+    );
+    config.egress = EgressRules {
+        allow: config.egress_allow.clone(),
+        deny: config.egress_deny.clone(),
+    };
     let names = config.egress.denied_names().count();
     if names > MAX_DENIED_NAMES {
         root.report(
@@ -107,29 +129,47 @@ pub(super) fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionR
         );
     }
     if config.probe_timeout > config.probe_interval {
-        root.report("health_check.timeout", "must not exceed health_check.interval");
+        root.report(
+            "health_check.timeout",
+            "must not exceed health_check.interval",
+        );
     }
-    let ipv4 = config.source_addresses.iter().filter(|address| address.is_ipv4()).count();
+    let ipv4 = config
+        .source_addresses
+        .iter()
+        .filter(|address| address.is_ipv4())
+        .count();
     if ipv4 > 1 || config.source_addresses.len() - ipv4 > 1 {
-        root.report("source_address", "must have at most one IPv4 address and one IPv6 address");
+        root.report(
+            "source_address",
+            "must have at most one IPv4 address and one IPv6 address",
+        );
     }
     config.commands = commands::build_command_sets(root, &config.command_sections);
     config.folders = folders::build_folders(&config.folder_sections);
 }
 
 /// Applies the overrides that do not simply replace a key, and builds the settings that depend on them.
-fn apply_environment(config: &mut AgentConfig, root: &SectionReader<'_>, running: Option<&AgentConfig>) {
+fn apply_environment(
+    config: &mut AgentConfig,
+    root: &SectionReader<'_>,
+    running: Option<&AgentConfig>,
+) {
     allow_only_quick_start_target(config);
     let overrides = &config.source.overrides;
     if overrides.require_egress_policy && config.reloadable.egress.is_empty() {
         root.report("egress.allow", EgressRules::CHOICE_ADVICE);
     }
     config.proxy.resolve(root, overrides);
-    config.otlp.resolve(root, &overrides.otlp_headers, check_ca_file);
+    config
+        .otlp
+        .resolve(root, &overrides.otlp_headers, check_ca_file);
     config.kubernetes_api = match (&config.kubernetes, overrides.kubernetes_api_server.clone()) {
         (Some(section), _) => Some(section.api()),
-        (None, server) => server
-            .map(|server| KubernetesApi { server, service_account_dir: DEFAULT_SERVICE_ACCOUNT_DIR.into() }),
+        (None, server) => server.map(|server| KubernetesApi {
+            server,
+            service_account_dir: DEFAULT_SERVICE_ACCOUNT_DIR.into(),
+        }),
     };
     if config.ca_config_map.is_some() && config.kubernetes_api.is_none() {
         root.report(
@@ -141,19 +181,37 @@ fn apply_environment(config: &mut AgentConfig, root: &SectionReader<'_>, running
     let reloadable = &mut config.reloadable;
     let site_key = read_site_key(reloadable, root, overrides);
     let local = secrets::build_secrets(&reloadable.secret_sections);
-    if !root.has("vault") && local.values().any(|secret| matches!(secret.source, SecretSource::Vault(_))) {
-        root.report("vault", "required because `secrets` refers to Vault; set at least vault.address");
+    if !root.has("vault")
+        && local
+            .values()
+            .any(|secret| matches!(secret.source, SecretSource::Vault(_)))
+    {
+        root.report(
+            "vault",
+            "required because `secrets` refers to Vault; set at least vault.address",
+        );
     }
     // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache and leases.
-    let proxy = running.map_or(&config.proxy, |running| &running.proxy).via_proxy();
-    let vault = reloadable.vault.clone().map(|vault| Arc::new(VaultConfig { proxy, ..vault }));
-    reloadable.secrets = Arc::new(SecretsConfig { local, site_key: site_key.map(Arc::new), vault });
+    let proxy = running
+        .map_or(&config.proxy, |running| &running.proxy)
+        .via_proxy();
+    let vault = reloadable
+        .vault
+        .clone()
+        .map(|vault| Arc::new(VaultConfig { proxy, ..vault }));
+    reloadable.secrets = Arc::new(SecretsConfig {
+        local,
+        site_key: site_key.map(Arc::new),
+        vault,
+    });
 }
 
 /// Limits a quick-start agent to its own target, unless the site has written an egress policy.
 fn allow_only_quick_start_target(config: &mut AgentConfig) {
     let reloadable = &mut config.reloadable;
-    let Some(app) = config.app.as_ref().filter(|_| reloadable.egress.is_empty()) else { return };
+    let Some(app) = config.app.as_ref().filter(|_| reloadable.egress.is_empty()) else {
+        return;
+    };
     match app.target.to_string().parse() {
         Ok(pattern) => reloadable.egress.allow.push(pattern),
         Err(_) => reloadable.egress.deny.extend("*".parse().ok()),
@@ -172,12 +230,20 @@ fn read_site_key(
     root: &SectionReader<'_>,
     overrides: &ConfigOverrides,
 ) -> Option<SiteKey> {
-    if let Some(text) = overrides.site_key.as_ref().and_then(SiteKeyArgument::inline) {
+    if let Some(text) = overrides
+        .site_key
+        .as_ref()
+        .and_then(SiteKeyArgument::inline)
+    {
         config.site_key_file = None;
         root.problems().mark_overridden("site_key");
-        return SiteKey::from_text(text).map_err(|error| root.report("site_key", error)).ok();
+        return SiteKey::from_text(text)
+            .map_err(|error| root.report("site_key", error))
+            .ok();
     }
-    load_site_key(config.site_key_file.as_ref()?).map_err(|error| root.report("site_key", error)).ok()
+    load_site_key(config.site_key_file.as_ref()?)
+        .map_err(|error| root.report("site_key", error))
+        .ok()
 }
 
 pub(super) fn check_agent_name(name: &str) -> Result<(), String> {
@@ -188,14 +254,23 @@ pub(super) fn check_agent_name(name: &str) -> Result<(), String> {
     // Dropping letters could give two agents, or their quick-start resources, the same name.
     let count = |text: &str| text.chars().filter(|c| c.is_alphanumeric()).count();
     if Name::slugify(name).is_ok_and(|slug| count(slug.as_str()) < count(name)) {
-        return Err(format!("must be at most {} characters long and use only ASCII letters", Name::MAX_LEN));
+        return Err(format!(
+            "must be at most {} characters long and use only ASCII letters",
+            Name::MAX_LEN
+        ));
     }
     Ok(())
 }
 
 pub(super) fn default_agent_name() -> String {
-    let hostname = system_hostname().map(|name| name.trim().to_owned()).unwrap_or_default();
-    if hostname.is_empty() { "agent".to_owned() } else { hostname }
+    let hostname = system_hostname()
+        .map(|name| name.trim().to_owned())
+        .unwrap_or_default();
+    if hostname.is_empty() {
+        "agent".to_owned()
+    } else {
+        hostname
+    }
 }
 
 #[cfg(unix)]

@@ -7,7 +7,9 @@ use warren_core::{
     config_section,
     id::Name,
     net::destination::DestinationPattern,
-    secret_policy::{AccountLimits, MinTls, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
+    secret_policy::{
+        AccountLimits, MinTls, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost,
+    },
     settings::config_reader::SectionReader,
 };
 use warren_net::text_file;
@@ -70,14 +72,31 @@ config_section! {
 
 impl SecretSection {
     fn build_policy(&mut self, section: &SectionReader<'_>) {
-        section
-            .reject_empty_list("use", "list at least one use, or remove the key to allow the default uses");
-        section.reject_empty_list("server_pin", "list at least one fingerprint, or remove the key");
+        section.reject_empty_list(
+            "use",
+            "list at least one use, or remove the key to allow the default uses",
+        );
+        section.reject_empty_list(
+            "server_pin",
+            "list at least one fingerprint, or remove the key",
+        );
         for key in ["users", "methods", "paths"] {
-            section.reject_empty_list(key, "list at least one value, or remove the key to allow all");
+            section.reject_empty_list(
+                key,
+                "list at least one value, or remove the key to allow all",
+            );
         }
         let Self {
-            servers, uses, virtual_hosts, token_url, min_tls, server_pin, users, methods, paths, ..
+            servers,
+            uses,
+            virtual_hosts,
+            token_url,
+            min_tls,
+            server_pin,
+            users,
+            methods,
+            paths,
+            ..
         } = self.clone();
         self.policy = SecretPolicy {
             servers,
@@ -88,7 +107,12 @@ impl SecretSection {
             server_ca: self.read_server_ca(section),
             server_pins: server_pin,
             allow_weak_auth: self.allow_weak_auth,
-            limits: AccountLimits { users, methods, paths, read_only: self.read_only },
+            limits: AccountLimits {
+                users,
+                methods,
+                paths,
+                read_only: self.read_only,
+            },
         };
         // The default uses depend on the value, which is not read yet.
         let mut complete = self.policy.clone();
@@ -106,16 +130,37 @@ impl SecretSection {
         let path = self.server_ca.as_ref()?;
         text_file::read(path)
             .map_err(|error| {
-                section.report("server_ca", format!("failed to read `{}`: {error}", path.display()))
+                section.report(
+                    "server_ca",
+                    format!("failed to read `{}`: {error}", path.display()),
+                )
             })
             .ok()
     }
 }
 
-pub(super) fn build_secrets(sections: &BTreeMap<Name, SecretSection>) -> BTreeMap<Name, LocalSecret> {
+pub(super) fn build_secrets(
+    sections: &BTreeMap<Name, SecretSection>,
+) -> BTreeMap<Name, LocalSecret> {
     let mut secrets = BTreeMap::new();
-    for (name, SecretSection { source, policy, server_ca, .. }) in sections.clone() {
-        secrets.insert(name, LocalSecret { source, policy, server_ca_path: server_ca });
+    for (
+        name,
+        SecretSection {
+            source,
+            policy,
+            server_ca,
+            ..
+        },
+    ) in sections.clone()
+    {
+        secrets.insert(
+            name,
+            LocalSecret {
+                source,
+                policy,
+                server_ca_path: server_ca,
+            },
+        );
     }
     secrets
 }
@@ -132,8 +177,14 @@ mod tests {
 
     fn parse(value: Value) -> Result<BTreeMap<Name, SecretSection>, String> {
         let problems = ProblemCollector::default();
-        let secrets = BTreeMap::read(ValueReader { path: String::new(), value, problems: &problems });
-        problems.into_result("test", secrets.unwrap()).map_err(|error| error.to_string())
+        let secrets = BTreeMap::read(ValueReader {
+            path: String::new(),
+            value,
+            problems: &problems,
+        });
+        problems
+            .into_result("test", secrets.unwrap())
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -141,7 +192,13 @@ mod tests {
         let yaml = "a: {source: 'env:A', for: ['db:1'], users: [app]}\n\
             b: {source: 'env:B', for: 'erp:443', use: ['header:X-Key'], min_tls: none, virtual_hosts: [x.corp]}";
         let secrets = parse(parse_yaml("test", yaml).unwrap()).unwrap();
-        assert_eq!(build_secrets(&secrets)[&"a".parse::<Name>().unwrap()].policy.limits.users, ["app"]);
+        assert_eq!(
+            build_secrets(&secrets)[&"a".parse::<Name>().unwrap()]
+                .policy
+                .limits
+                .users,
+            ["app"]
+        );
         assert_eq!(secrets.len(), 2);
         assert_eq!(parse(secrets.to_value()).unwrap(), secrets);
     }
@@ -152,16 +209,28 @@ mod tests {
             (json!("hunter2"), "needs a source and the servers"),
             (json!({"source": "env:A"}), "needs a source and the servers"),
             (json!({"source": "env:A", "for": ["db"]}), "needs a port"),
-            (json!({"source": "env:A", "for": ["db:1"], "use": ["oauth-client"]}), "requires a token URL"),
-            (json!({"source": "env:A", "for": ["db:1"], "use": []}), "a.use: must not be empty"),
+            (
+                json!({"source": "env:A", "for": ["db:1"], "use": ["oauth-client"]}),
+                "requires a token URL",
+            ),
+            (
+                json!({"source": "env:A", "for": ["db:1"], "use": []}),
+                "a.use: must not be empty",
+            ),
             (
                 json!({"source": "env:A", "for": ["db:1"], "server_pin": null}),
                 "a.server_pin: must not be empty",
             ),
-            (json!({"source": "hunter2", "for": ["db:1"]}), "invalid secret source"),
+            (
+                json!({"source": "hunter2", "for": ["db:1"]}),
+                "invalid secret source",
+            ),
         ] {
             let error = parse(json!({ "a": secret })).unwrap_err();
-            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }

@@ -38,7 +38,9 @@ impl FromStr for StatusPageAccess {
     type Err = StatusPageAccessError;
 
     fn from_str(text: &str) -> Result<Self, StatusPageAccessError> {
-        let matched = [Self::Local, Self::Public, Self::Off].into_iter().find(|page| page.as_str() == text);
+        let matched = [Self::Local, Self::Public, Self::Off]
+            .into_iter()
+            .find(|page| page.as_str() == text);
         matched.ok_or_else(|| StatusPageAccessError(text.to_owned()))
     }
 }

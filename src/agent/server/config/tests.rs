@@ -20,7 +20,10 @@ fn defaults_need_only_a_gateway() {
     let config = AgentConfig::load(None, minimal_overrides()).unwrap();
     assert_eq!(config.gateways[0].to_string(), "https://gw.example.com:443");
     assert_eq!(config.tunnels..=config.max_tunnels, 2..=8);
-    assert_eq!((config.peer_listen.0, config.peer_relay), ("[::]:7400".parse().ok(), true));
+    assert_eq!(
+        (config.peer_listen.0, config.peer_relay),
+        ("[::]:7400".parse().ok(), true)
+    );
     assert_eq!(config.reloadable.drain_timeout, Duration::from_secs(30));
     assert!(config.reloadable.egress.is_empty() && config.reloadable.allowed_peers.is_empty());
     assert!(!config.name.is_empty() && config.app.is_none());
@@ -31,7 +34,9 @@ fn all_config_errors_are_reported_together() {
     let (_folder, path) = write_config(
         "gateways: [http://gw.example.com]\npeer_listen: 7400\ntunnels: 9\negress:\n  deny: [10.0.0.0/40]\nhealth_check: {interval: soon}\nmetrix: 1\n",
     );
-    let error = AgentConfig::load(Some(&path), ConfigOverrides::default()).unwrap_err().to_string();
+    let error = AgentConfig::load(Some(&path), ConfigOverrides::default())
+        .unwrap_err()
+        .to_string();
     for part in [
         "6 errors",
         "gateways[0]: invalid gateway URL `http://gw.example.com`",
@@ -47,7 +52,9 @@ fn all_config_errors_are_reported_together() {
 
 #[test]
 fn missing_gateway_is_an_error() {
-    let error = AgentConfig::load(None, ConfigOverrides::default()).unwrap_err().to_string();
+    let error = AgentConfig::load(None, ConfigOverrides::default())
+        .unwrap_err()
+        .to_string();
     assert_eq!(
         error,
         "agent configuration: 1 error\n  gateways: required: at least one gateway URL, such as https://gateway.example.com"
@@ -63,27 +70,40 @@ fn empty_allow_lists_are_rejected() {
         ("{allow: [], deny: [], peers: []}", "allow"),
     ] {
         let (_folder, path) = write_config(&format!("egress: {egress}\n"));
-        let error = AgentConfig::load(Some(&path), minimal_overrides()).unwrap_err().to_string();
-        assert!(error.contains(&format!("line 1: egress.{key}: must not be empty")), "{error}");
+        let error = AgentConfig::load(Some(&path), minimal_overrides())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(&format!("line 1: egress.{key}: must not be empty")),
+            "{error}"
+        );
     }
 }
 
 #[test]
 fn denied_hostnames_are_limited() {
     let names = |count: usize| {
-        let names = (0..count).map(|number| format!("h{number}.corp")).collect::<Vec<_>>().join(", ");
-        let (_folder, path) =
-            write_config(&format!("gateways: [https://a]\negress: {{deny: [10.0.0.0/8, {names}]}}\n"));
+        let names = (0..count)
+            .map(|number| format!("h{number}.corp"))
+            .collect::<Vec<_>>()
+            .join(", ");
+        let (_folder, path) = write_config(&format!(
+            "gateways: [https://a]\negress: {{deny: [10.0.0.0/8, {names}]}}\n"
+        ));
         AgentConfig::load(Some(&path), ConfigOverrides::default())
     };
     assert!(names(256).is_ok());
     let message = names(257).unwrap_err().to_string();
-    assert!(message.contains("egress.deny: too many hostnames (257); the limit is 256"), "{message}");
+    assert!(
+        message.contains("egress.deny: too many hostnames (257); the limit is 256"),
+        "{message}"
+    );
 }
 
 #[test]
 fn overrides_take_precedence_over_file() {
-    let (_folder, path) = write_config("gateways: [https://a]\nname: file\ntunnels: 3\ndrain_timeout: 1m\n");
+    let (_folder, path) =
+        write_config("gateways: [https://a]\nname: file\ntunnels: 3\ndrain_timeout: 1m\n");
     let flags = ConfigOverrides::default().with(json!({"name": "flag", "tunnels": "4"}));
     let config = AgentConfig::load(Some(&path), flags).unwrap();
     assert_eq!((config.name.as_str(), config.tunnels), ("flag", 4));
@@ -99,7 +119,10 @@ fn app_host_and_port_define_quick_start_resource() {
         "app.port": "1433",
     }));
     let app = AgentConfig::load(None, flags).unwrap().app.unwrap();
-    assert_eq!((app.name.as_str(), app.target.to_string().as_str()), ("acme-ms-sql", "db.corp:1433"));
+    assert_eq!(
+        (app.name.as_str(), app.target.to_string().as_str()),
+        ("acme-ms-sql", "db.corp:1433")
+    );
     let half = minimal_overrides().with(json!({"app.host": "db.corp"}));
     let error = AgentConfig::load(None, half).unwrap_err().to_string();
     assert!(error.contains("app.port: required"), "{error}");
@@ -116,7 +139,10 @@ fn dump_round_trips_and_omits_token() {
     let flags = minimal_overrides().with(json!({"token": "eyJsecret"}));
     let config = AgentConfig::load(None, flags).unwrap();
     let dump = config.dump();
-    assert!(!dump.contains("eyJsecret") && !format!("{config:?}").contains("eyJsecret"), "{dump}");
+    assert!(
+        !dump.contains("eyJsecret") && !format!("{config:?}").contains("eyJsecret"),
+        "{dump}"
+    );
     let (_folder, path) = write_config(&dump);
     let reloaded = AgentConfig::load(Some(&path), ConfigOverrides::default()).unwrap();
     assert_eq!(reloaded.dump(), dump);
@@ -127,7 +153,12 @@ fn token_file_is_read_lazily() {
     let flags = minimal_overrides().with(json!({"token": "@/nowhere/token"}));
     let token = AgentConfig::load(None, flags).unwrap().token.unwrap();
     assert!(token.read().is_err());
-    assert_eq!(RegistrationToken::from(" abc \n".to_owned()).read().unwrap(), "abc");
+    assert_eq!(
+        RegistrationToken::from(" abc \n".to_owned())
+            .read()
+            .unwrap(),
+        "abc"
+    );
 }
 
 #[test]
@@ -150,7 +181,10 @@ fn reload_applies_reloadable_keys_and_lists_the_rest() {
         "{error}"
     );
     std::fs::write(&path, "gateways: {}\n").unwrap();
-    assert!(config.reload().is_err(), "an invalid file must fail the reload");
+    assert!(
+        config.reload().is_err(),
+        "an invalid file must fail the reload"
+    );
 }
 
 #[test]
@@ -164,7 +198,13 @@ fn gateway_url_requires_https_and_defaults_port() {
     ] {
         assert_eq!(text.parse::<GatewayUrl>().unwrap().to_string(), expected);
     }
-    for text in ["gw.corp", "http://gw.corp", "https://", "https://gw.corp/path", "https://gw.corp:0"] {
+    for text in [
+        "gw.corp",
+        "http://gw.corp",
+        "https://",
+        "https://gw.corp/path",
+        "https://gw.corp:0",
+    ] {
         assert!(text.parse::<GatewayUrl>().is_err(), "{text}");
     }
 }
@@ -172,17 +212,30 @@ fn gateway_url_requires_https_and_defaults_port() {
 #[test]
 fn otlp_settings_merge_environment_and_hide_headers() {
     let environment = Some("authorization=Bearer%20hush".into());
-    let otlp_headers = OtlpHeaderOverrides { flags: Vec::new(), environment };
+    let otlp_headers = OtlpHeaderOverrides {
+        flags: Vec::new(),
+        environment,
+    };
     let (_folder, path) = write_config("gateways: [https://a]\notlp: {sample_ratio: 0.5}\n");
-    let flags = ConfigOverrides { otlp_headers, ..ConfigOverrides::default() }
-        .with(json!({"otlp.endpoint": "http://otel"}));
+    let flags = ConfigOverrides {
+        otlp_headers,
+        ..ConfigOverrides::default()
+    }
+    .with(json!({"otlp.endpoint": "http://otel"}));
     let config = AgentConfig::load(Some(&path), flags).unwrap();
     assert_eq!(config.otlp.headers[0].name(), "authorization");
     assert_eq!(config.otlp.sample_ratio.ratio(), 0.5);
     assert!(!format!("{}{config:?}", config.dump()).contains("hush"));
-    std::fs::write(&path, "gateways: [https://a]\notlp: {sample_ratio: 0.5, ca: none.pem}\n").unwrap();
+    std::fs::write(
+        &path,
+        "gateways: [https://a]\notlp: {sample_ratio: 0.5, ca: none.pem}\n",
+    )
+    .unwrap();
     let message = config.reload().unwrap_err().to_string();
-    assert!(message.contains("otlp.ca: requires an https:// collector"), "{message}");
+    assert!(
+        message.contains("otlp.ca: requires an https:// collector"),
+        "{message}"
+    );
     std::fs::write(&path, "gateways: [https://a]\notlp: {sample_ratio: 1}\n").unwrap();
     assert_eq!(config.reload().unwrap().needs_restart, ["otlp"]);
 }

@@ -7,8 +7,7 @@ use super::check_result::{CheckKind, CheckResult};
 
 const LOAD_ADVICE: &str =
     "run `modprobe tcp_bbr` on the host, add `tcp_bbr` to /etc/modules-load.d/, and restart Warren";
-const ALLOW_ADVICE: &str =
-    "add `bbr` to the sysctl net.ipv4.tcp_allowed_congestion_control on the host, and restart Warren";
+const ALLOW_ADVICE: &str = "add `bbr` to the sysctl net.ipv4.tcp_allowed_congestion_control on the host, and restart Warren";
 
 /// Whether the kernel lets Warren select BBR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,8 +22,9 @@ pub enum BbrSupport {
 
 impl BbrSupport {
     pub fn detect() -> Self {
-        let read =
-            |list| std::fs::read_to_string(format!("/proc/sys/net/ipv4/tcp_{list}_congestion_control"));
+        let read = |list| {
+            std::fs::read_to_string(format!("/proc/sys/net/ipv4/tcp_{list}_congestion_control"))
+        };
         match (read("available"), read("allowed")) {
             (Ok(available), Ok(allowed)) => Self::from_lists(&available, &allowed),
             _ => Self::Unknown,
@@ -60,7 +60,9 @@ pub(super) fn bbr_check(support: BbrSupport, is_enabled: bool) -> CheckResult {
         None if support == BbrSupport::Allowed => {
             CheckKind::Bbr.passed("BBR congestion control is available")
         }
-        None => CheckKind::Bbr.skipped("this system does not list its congestion control algorithms"),
+        None => {
+            CheckKind::Bbr.skipped("this system does not list its congestion control algorithms")
+        }
     }
 }
 
@@ -72,13 +74,32 @@ mod tests {
     #[test]
     fn advice_matches_what_the_kernel_lacks() {
         for (available, allowed, status, hint) in [
-            ("reno cubic bbr\n", "reno cubic bbr\n", CheckStatus::Ok, None),
-            ("reno cubic bbr\n", "reno cubic\n", CheckStatus::Warn, Some(ALLOW_ADVICE)),
-            ("reno cubic bbr2\n", "reno cubic\n", CheckStatus::Warn, Some(LOAD_ADVICE)),
+            (
+                "reno cubic bbr\n",
+                "reno cubic bbr\n",
+                CheckStatus::Ok,
+                None,
+            ),
+            (
+                "reno cubic bbr\n",
+                "reno cubic\n",
+                CheckStatus::Warn,
+                Some(ALLOW_ADVICE),
+            ),
+            (
+                "reno cubic bbr2\n",
+                "reno cubic\n",
+                CheckStatus::Warn,
+                Some(LOAD_ADVICE),
+            ),
         ] {
             let support = BbrSupport::from_lists(available, allowed);
             let check = bbr_check(support, true);
-            assert_eq!((check.status, check.hint.as_deref()), (status, hint), "{available} {allowed}");
+            assert_eq!(
+                (check.status, check.hint.as_deref()),
+                (status, hint),
+                "{available} {allowed}"
+            );
             assert_eq!(bbr_check(support, false).status, CheckStatus::Skipped);
         }
     }

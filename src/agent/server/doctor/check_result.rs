@@ -6,7 +6,16 @@ use serde::{Serialize, Serializer};
 
 /// The kinds of check, in the order in which they run.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr, strum::Display,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    strum::IntoStaticStr,
+    strum::Display,
 )]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case", const_into_str)]
@@ -86,7 +95,10 @@ pub struct CheckResult {
     pub status: CheckStatus,
     pub message: String,
     /// How long the check took. Serialized in milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_millis")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "serialize_millis"
+    )]
     #[serde(rename = "duration_ms")]
     pub duration: Option<Duration>,
     /// The suggested fix. Always present if the check failed.
@@ -118,16 +130,21 @@ pub struct DoctorReport {
 
 impl DoctorReport {
     pub(super) fn new(checks: Vec<CheckResult>) -> Self {
-        let ok = checks.iter().all(|check| check.status != CheckStatus::Failed);
+        let ok = checks
+            .iter()
+            .all(|check| check.status != CheckStatus::Failed);
         Self { checks, ok }
     }
 
     /// Adds a failed check saying that the agent's service is not running. `state` is the service manager's
     /// term for its state.
     pub fn add_stopped_service_failure(&mut self, unit: &str, state: &str) -> &CheckResult {
-        let hint = format!("run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`");
+        let hint = format!(
+            "run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`"
+        );
         self.ok = false;
-        self.checks.push(CheckKind::Agent.failed(format!("{unit} is not running ({state})"), hint));
+        self.checks
+            .push(CheckKind::Agent.failed(format!("{unit} is not running ({state})"), hint));
         &self.checks[self.checks.len() - 1]
     }
 
@@ -146,7 +163,9 @@ impl DoctorReport {
 
     /// Returns the failed checks in order. The first is the most likely root cause.
     pub fn failures(&self) -> impl Iterator<Item = &CheckResult> {
-        self.checks.iter().filter(|check| check.status == CheckStatus::Failed)
+        self.checks
+            .iter()
+            .filter(|check| check.status == CheckStatus::Failed)
     }
 }
 
@@ -184,7 +203,8 @@ impl CheckKind {
     }
 
     pub(super) fn failed(self, message: impl Into<String>, hint: impl Into<String>) -> CheckResult {
-        self.result(CheckStatus::Failed, message.into()).with_hint(hint)
+        self.result(CheckStatus::Failed, message.into())
+            .with_hint(hint)
     }
 
     pub(super) fn skipped(self, reason: impl Into<String>) -> CheckResult {
@@ -205,7 +225,10 @@ impl CheckKind {
 }
 
 /// Serializes a duration as milliseconds, rounded to one decimal place.
-fn serialize_millis<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_millis<S: Serializer>(
+    time: &Option<Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let ms = time.unwrap_or_default().as_secs_f64() * 1_000.0;
     serializer.serialize_f64((ms * 10.0).round() / 10.0)
 }
@@ -225,16 +248,27 @@ mod tests {
         let warn = CheckKind::DiskLatency.warning("");
         let failed = |kind: CheckKind| kind.failed("", "");
         let skipped = CheckKind::Tls.skipped("");
-        assert_eq!(outcome(vec![ok.clone(), warn, skipped]), (true, DoctorOutcome::Passed));
-        assert_eq!(outcome(vec![ok.clone(), failed(CheckKind::Target)]), (false, DoctorOutcome::Failed));
+        assert_eq!(
+            outcome(vec![ok.clone(), warn, skipped]),
+            (true, DoctorOutcome::Passed)
+        );
+        assert_eq!(
+            outcome(vec![ok.clone(), failed(CheckKind::Target)]),
+            (false, DoctorOutcome::Failed)
+        );
         let away = failed(CheckKind::Tcp).mark_gateway_unreachable();
         assert_eq!(
             outcome(vec![failed(CheckKind::Identity), ok, away]),
             (false, DoctorOutcome::GatewayUnreachable)
         );
-        assert_eq!(outcome(vec![failed(CheckKind::Config)]), (false, DoctorOutcome::InvalidConfig));
         assert_eq!(
-            outcome(vec![CheckKind::Clock.warning("").mark_gateway_unreachable()]),
+            outcome(vec![failed(CheckKind::Config)]),
+            (false, DoctorOutcome::InvalidConfig)
+        );
+        assert_eq!(
+            outcome(vec![
+                CheckKind::Clock.warning("").mark_gateway_unreachable()
+            ]),
             (true, DoctorOutcome::Passed)
         );
     }
@@ -248,9 +282,17 @@ mod tests {
         let text = serde_json::to_string(&DoctorReport::new(vec![check])).unwrap();
         let expected = r#"{"checks":[{"name":"tcp","subject":"https://gw:443","status":"ok","message":"x","duration_ms":1.3}],"ok":true}"#;
         assert_eq!(text, expected);
-        for kind in [CheckKind::Config, CheckKind::DataDir, CheckKind::ProxyConnect, CheckKind::Target] {
+        for kind in [
+            CheckKind::Config,
+            CheckKind::DataDir,
+            CheckKind::ProxyConnect,
+            CheckKind::Target,
+        ] {
             assert_eq!(serde_json::to_value(kind).unwrap(), kind.into_str());
         }
-        assert_eq!(serde_json::to_value(CheckStatus::Failed).unwrap(), CheckStatus::Failed.into_str());
+        assert_eq!(
+            serde_json::to_value(CheckStatus::Failed).unwrap(),
+            CheckStatus::Failed.into_str()
+        );
     }
 }

@@ -26,23 +26,33 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
     let path = config.data_dir.clone();
     let inspection = spawn_blocking(move || {
         let state = inspect_dir(&path);
-        let existing_dir = if let DataDirState::Absent { ancestor, .. } = &state { ancestor } else { &path };
+        let existing_dir = if let DataDirState::Absent { ancestor, .. } = &state {
+            ancestor
+        } else {
+            &path
+        };
         (system_usage::disk_usage(existing_dir), state)
     });
     let (disk, state) = match runner.run_step(DISK_TIMEOUT, inspection).await {
-        Ok(timed) => timed.result.unwrap_or_else(|error| (None, DataDirState::Inaccessible(error.into()))),
-        Err(timed_out) => return runner.record(evaluate::timed_out_result(CheckKind::DataDir, timed_out)),
+        Ok(timed) => timed
+            .result
+            .unwrap_or_else(|error| (None, DataDirState::Inaccessible(error.into()))),
+        Err(timed_out) => {
+            return runner.record(evaluate::timed_out_result(CheckKind::DataDir, timed_out));
+        }
     };
     runner.record(evaluate::data_dir_check(&config.data_dir, &state));
     if let Some((used, size)) = disk {
         runner.record(evaluate::disk_space_check(used, size));
     }
     match state {
-        DataDirState::OwnedByCurrentUser { latencies: Ok(latencies) } => {
-            runner.record(evaluate::disk_latency_check(latencies, config.raft_profile))
-        }
+        DataDirState::OwnedByCurrentUser {
+            latencies: Ok(latencies),
+        } => runner.record(evaluate::disk_latency_check(latencies, config.raft_profile)),
         DataDirState::OwnedByOtherUser { .. } => {
-            runner.record(CheckKind::DiskLatency.skipped("the data directory is owned by another user"));
+            runner.record(
+                CheckKind::DiskLatency.skipped("the data directory is owned by another user"),
+            );
         }
         DataDirState::Absent { .. } => {
             runner.record(CheckKind::DiskLatency.skipped("the data directory does not exist yet"))
@@ -58,14 +68,19 @@ fn inspect_dir(path: &Path) -> DataDirState {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let ancestor = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            let ancestor =
-                ancestor.ancestors().skip(1).find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
+            let ancestor = ancestor
+                .ancestors()
+                .skip(1)
+                .find(|ancestor| ancestor.exists())
+                .unwrap_or(Path::new("/"));
             return DataDirState::Absent {
                 ancestor: ancestor.to_owned(),
                 can_create: check_writable(ancestor),
             };
         }
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => return DataDirState::NotADirectory,
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
+            return DataDirState::NotADirectory;
+        }
         Err(error) => return DataDirState::Inaccessible(error),
     };
     if !metadata.is_dir() {
@@ -73,7 +88,9 @@ fn inspect_dir(path: &Path) -> DataDirState {
     }
     match owner_and_own_uid_if_different(&metadata) {
         Some((owner, current_uid)) => DataDirState::OwnedByOtherUser { owner, current_uid },
-        None => DataDirState::OwnedByCurrentUser { latencies: measure_fsync_latency(path) },
+        None => DataDirState::OwnedByCurrentUser {
+            latencies: measure_fsync_latency(path),
+        },
     }
 }
 
@@ -84,7 +101,8 @@ fn owner_and_own_uid_if_different(metadata: &fs::Metadata) -> Option<(u32, u32)>
 
     let owner = metadata.uid();
     let current_uid = rustix::process::geteuid().as_raw();
-    (owner != current_uid && !permissions::is_fs_group_dir(metadata)).then_some((owner, current_uid))
+    (owner != current_uid && !permissions::is_fs_group_dir(metadata))
+        .then_some((owner, current_uid))
 }
 
 /// Always returns `None`: Windows uses ACLs, so only a test write shows who has access.
@@ -98,7 +116,12 @@ fn owner_and_own_uid_if_different(_metadata: &fs::Metadata) -> Option<(u32, u32)
 fn check_writable(dir: &Path) -> io::Result<()> {
     use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-    Ok(accessat(CWD, dir, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
+    Ok(accessat(
+        CWD,
+        dir,
+        Access::WRITE_OK | Access::EXEC_OK,
+        AtFlags::EACCESS,
+    )?)
 }
 
 /// Always succeeds: on Windows, write permission is unknown until it is tried.
@@ -110,9 +133,11 @@ fn check_writable(_dir: &Path) -> io::Result<()> {
 /// Times several synced writes to a temporary file in `dir`, then removes the file.
 fn measure_fsync_latency(dir: &Path) -> io::Result<Vec<Duration>> {
     let path = dir.join(format!("doctor.{:016x}.new", rand::random::<u64>()));
-    let mut file =
-        permissions::with_private_mode(OpenOptions::new().write(true).create_new(true)).open(&path)?;
-    let latencies = (0..TEST_WRITE_COUNT).map(|_| time_synced_write(&mut file)).collect();
+    let mut file = permissions::with_private_mode(OpenOptions::new().write(true).create_new(true))
+        .open(&path)?;
+    let latencies = (0..TEST_WRITE_COUNT)
+        .map(|_| time_synced_write(&mut file))
+        .collect();
     drop(file);
     fs::remove_file(&path)?;
     latencies

@@ -15,11 +15,12 @@ mod gateway;
 mod identity;
 
 pub(super) use config_and_disk::{
-    DataDirState, config_check, data_dir_check, disk_latency_check, disk_space_check, invalid_config_check,
+    DataDirState, config_check, data_dir_check, disk_latency_check, disk_space_check,
+    invalid_config_check,
 };
 pub(super) use gateway::{
-    TlsObservation, auth_check, clock_skew_check, dns_check, proxy_connect_check, proxy_settings_check,
-    tcp_check, tls_check, websocket_check,
+    TlsObservation, auth_check, clock_skew_check, dns_check, proxy_connect_check,
+    proxy_settings_check, tcp_check, tls_check, websocket_check,
 };
 pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 
@@ -37,16 +38,21 @@ pub(super) fn egress_check(rules: &EgressRules) -> CheckResult {
 /// Returns the failed check for a step that timed out.
 pub(super) fn timed_out_result(kind: CheckKind, expired: StepTimeout) -> CheckResult {
     match expired {
-        StepTimeout::OverallDeadline => {
-            kind.failed("the overall timeout expired before this check finished", "increase --timeout")
-        }
+        StepTimeout::OverallDeadline => kind.failed(
+            "the overall timeout expired before this check finished",
+            "increase --timeout",
+        ),
         StepTimeout::StepLimit { after } => kind.failed(
-            format!("timed out after {}", message_formatting::display_duration(after)),
+            format!(
+                "timed out after {}",
+                message_formatting::display_duration(after)
+            ),
             match kind {
                 CheckKind::Dns => "check that the DNS servers in /etc/resolv.conf are reachable",
-                CheckKind::DataDir | CheckKind::Identity | CheckKind::Folder | CheckKind::Commands => {
-                    "check for an unresponsive disk or network file system"
-                }
+                CheckKind::DataDir
+                | CheckKind::Identity
+                | CheckKind::Folder
+                | CheckKind::Commands => "check for an unresponsive disk or network file system",
                 CheckKind::Secret => "check that the secret's source is responding",
                 _ => "check whether a firewall is dropping packets or the host is overloaded",
             },
@@ -65,7 +71,9 @@ pub(super) fn target_check(result: Result<(), &DialFailure>) -> CheckResult {
             "allow the target under `egress` in the agent's config file, or use a different target"
         }
         DialFailure::AgentListener { .. } => "check the target's port",
-        DialFailure::Refused { .. } => "check that the application is running and listening on this port",
+        DialFailure::Refused { .. } => {
+            "check that the application is running and listening on this port"
+        }
         DialFailure::Timeout { .. } | DialFailure::KernelTimeout { .. } => {
             "check that the target is up and that no firewall blocks connections from this host"
         }

@@ -37,16 +37,29 @@ pub(super) async fn check_gateway(
     options: DoctorOptions,
     runner: &mut CheckRunner<'_>,
 ) {
-    let mut checker = GatewayChecker { config, credentials, gateway, runner };
+    let mut checker = GatewayChecker {
+        config,
+        credentials,
+        gateway,
+        runner,
+    };
     checker.check_proxy_settings();
-    let Some(socket) = checker.check_connect().await else { return };
-    let address = socket.socket().peer_addr().ok().filter(|_| config.proxy.proxy_for(gateway).is_none());
+    let Some(socket) = checker.check_connect().await else {
+        return;
+    };
+    let address = socket
+        .socket()
+        .peer_addr()
+        .ok()
+        .filter(|_| config.proxy.proxy_for(gateway).is_none());
     let stream = checker.check_tls(socket).await;
     let has_tls = stream.is_some();
     if let Some(stream) = stream {
         checker.check_auth(stream).await;
     }
-    let Some(link) = LinkTester::new(config, credentials, gateway) else { return };
+    let Some(link) = LinkTester::new(config, credentials, gateway) else {
+        return;
+    };
     // This runs after a failed handshake too, because an MTU black hole may be the cause.
     link.check_mtu(address, runner).await;
     if !options.test_throughput || !has_tls {
@@ -54,8 +67,11 @@ pub(super) async fn check_gateway(
     }
     match credentials.agent_id() {
         Some(_) => link.check_throughput(runner).await,
-        None => runner
-            .record(CheckKind::Throughput.skipped("the agent is not enrolled yet").with_subject(gateway)),
+        None => runner.record(
+            CheckKind::Throughput
+                .skipped("the agent is not enrolled yet")
+                .with_subject(gateway),
+        ),
     }
 }
 
@@ -87,7 +103,11 @@ impl GatewayChecker<'_, '_> {
         let settings = &self.config.proxy;
         let proxy = settings.proxy_for(self.gateway);
         let source = settings.source.as_deref();
-        self.record(evaluate::proxy_settings_check(proxy, source, &settings.ignored));
+        self.record(evaluate::proxy_settings_check(
+            proxy,
+            source,
+            &settings.ignored,
+        ));
     }
 
     async fn check_connect(&mut self) -> Option<Transport> {
@@ -95,11 +115,17 @@ impl GatewayChecker<'_, '_> {
         let (host, port) = config.proxy.first_hop(self.gateway);
         self.check_dns(host, port).await?;
         let proxy = config.proxy.proxy_for(self.gateway);
-        let Timed { result, elapsed } =
-            self.run_step(CheckKind::Tcp, BACKSTOP_TIMEOUT, Direct.connect(host, port)).await?;
-        let peer = result.as_ref().ok().and_then(|socket| socket.socket().peer_addr().ok());
+        let Timed { result, elapsed } = self
+            .run_step(CheckKind::Tcp, BACKSTOP_TIMEOUT, Direct.connect(host, port))
+            .await?;
+        let peer = result
+            .as_ref()
+            .ok()
+            .and_then(|socket| socket.socket().peer_addr().ok());
         let address = peer.map_or_else(|| format!("{host}:{port}"), |peer| peer.to_string());
-        self.record(evaluate::tcp_check(&address, result.as_ref().map(drop), proxy).with_duration(elapsed));
+        self.record(
+            evaluate::tcp_check(&address, result.as_ref().map(drop), proxy).with_duration(elapsed),
+        );
         let socket = result.ok()?;
         if proxy.is_none() {
             return Some(socket);
@@ -107,8 +133,9 @@ impl GatewayChecker<'_, '_> {
         drop(socket);
         let connector = config.proxy.connector(self.credentials.trust_stores());
         let connecting = connector.connect(self.gateway.host(), self.gateway.port());
-        let Timed { result, elapsed } =
-            self.run_step(CheckKind::ProxyConnect, BACKSTOP_TIMEOUT, connecting).await?;
+        let Timed { result, elapsed } = self
+            .run_step(CheckKind::ProxyConnect, BACKSTOP_TIMEOUT, connecting)
+            .await?;
         let check = evaluate::proxy_connect_check(self.gateway, result.as_ref().map(drop));
         self.record(check.with_duration(elapsed));
         result.ok()
@@ -120,35 +147,54 @@ impl GatewayChecker<'_, '_> {
             return Some(());
         }
         let lookup = async {
-            let mut addresses: Vec<IpAddr> =
-                lookup_host((host, port)).await?.map(|resolved| resolved.ip()).collect();
+            let mut addresses: Vec<IpAddr> = lookup_host((host, port))
+                .await?
+                .map(|resolved| resolved.ip())
+                .collect();
             addresses.dedup();
             Ok(addresses)
         };
         let Timed { result, elapsed } = self.run_step(CheckKind::Dns, DNS_TIMEOUT, lookup).await?;
         self.record(evaluate::dns_check(host, &result).with_duration(elapsed));
-        result.ok().filter(|addresses| !addresses.is_empty()).map(drop)
+        result
+            .ok()
+            .filter(|addresses| !addresses.is_empty())
+            .map(drop)
     }
 
     async fn check_tls(&mut self, mut socket: Transport) -> Option<TlsStream> {
         let Some(tls) = &self.credentials.tls else {
-            self.record(CheckKind::Tls.skipped("no CA certificates are available to verify the gateway"));
+            self.record(
+                CheckKind::Tls.skipped("no CA certificates are available to verify the gateway"),
+            );
             return None;
         };
         let (tls, observer) = tls.client_config(self.gateway);
         let url = self.gateway.to_string();
         if self.gateway.is_websocket() {
-            let step =
-                self.run_step(CheckKind::Websocket, BACKSTOP_TIMEOUT, probe_websocket(&url, &tls, socket));
+            let step = self.run_step(
+                CheckKind::Websocket,
+                BACKSTOP_TIMEOUT,
+                probe_websocket(&url, &tls, socket),
+            );
             let Timed { result, elapsed } = step.await?;
-            self.record(evaluate::websocket_check(result.as_ref().map(drop)).with_duration(elapsed));
+            self.record(
+                evaluate::websocket_check(result.as_ref().map(drop)).with_duration(elapsed),
+            );
             socket = result.ok()?;
         }
-        let Timed { result, elapsed } =
-            self.run_step(CheckKind::Tls, BACKSTOP_TIMEOUT, probe_tls(&url, tls, socket)).await?;
+        let Timed { result, elapsed } = self
+            .run_step(
+                CheckKind::Tls,
+                BACKSTOP_TIMEOUT,
+                probe_tls(&url, tls, socket),
+            )
+            .await?;
         let chain = observer.chain();
         let leaf = chain.first().map(CertificateDer::as_ref);
-        let verified_by = self.credentials.find_verifying_ca(&chain, self.gateway.host());
+        let verified_by = self
+            .credentials
+            .find_verifying_ca(&chain, self.gateway.host());
         let observed = TlsObservation {
             issuer: leaf.and_then(|leaf| issuer_name(leaf).ok()),
             validity: leaf.and_then(|leaf| Validity::from_der(leaf).ok()),
@@ -157,7 +203,11 @@ impl GatewayChecker<'_, '_> {
             ca_file: self.config.ca.clone(),
         };
         // With a middlebox, the certificate was valid and the agent aborted the handshake.
-        let verified = if observed.is_terminated { Ok(()) } else { result.as_ref().map(drop) };
+        let verified = if observed.is_terminated {
+            Ok(())
+        } else {
+            result.as_ref().map(drop)
+        };
         let check = evaluate::tls_check(self.gateway, verified, &observed, SystemTime::now());
         self.record(check.with_duration(elapsed));
         result.ok()
@@ -166,12 +216,22 @@ impl GatewayChecker<'_, '_> {
     async fn check_auth(&mut self, stream: TlsStream) {
         let url = self.gateway.to_string();
         let start = SystemTime::now();
-        let step = self.run_step(CheckKind::Auth, BACKSTOP_TIMEOUT, probe_authorization(&url, stream));
-        let Some(Timed { result, elapsed }) = step.await else { return };
+        let step = self.run_step(
+            CheckKind::Auth,
+            BACKSTOP_TIMEOUT,
+            probe_authorization(&url, stream),
+        );
+        let Some(Timed { result, elapsed }) = step.await else {
+            return;
+        };
         let end = SystemTime::now();
         let enrolled = self.credentials.agent_id().is_some();
-        self.record(evaluate::auth_check(self.gateway, result.as_ref(), enrolled).with_duration(elapsed));
-        let date = result.ok().and_then(|response| httpdate::parse_http_date(&response.date?).ok());
+        self.record(
+            evaluate::auth_check(self.gateway, result.as_ref(), enrolled).with_duration(elapsed),
+        );
+        let date = result
+            .ok()
+            .and_then(|response| httpdate::parse_http_date(&response.date?).ok());
         if let Some(date) = date {
             self.record(evaluate::clock_skew_check(date, start, end));
         }

@@ -67,18 +67,30 @@ impl AgentCredentials {
     }
 
     /// Returns the description of the first CA set that verifies `chain`.
-    pub(super) fn find_verifying_ca(&self, chain: &[CertificateDer<'_>], host: &str) -> Option<&str> {
+    pub(super) fn find_verifying_ca(
+        &self,
+        chain: &[CertificateDer<'_>],
+        host: &str,
+    ) -> Option<&str> {
         let (leaf, intermediates) = chain.split_first()?;
         let name = ServerName::try_from(host).ok()?;
         let verifies = |ca: &&CaSource| {
             let verifier = ca.store.server_verifier();
-            verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()).is_ok()
+            verifier
+                .verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now())
+                .is_ok()
         };
-        self.ca_sources.iter().find(verifies).map(|ca| &*ca.description)
+        self.ca_sources
+            .iter()
+            .find(verifies)
+            .map(|ca| &*ca.description)
     }
 }
 
-pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunner<'_>) -> AgentCredentials {
+pub(super) async fn check_identity(
+    config: &AgentConfig,
+    runner: &mut CheckRunner<'_>,
+) -> AgentCredentials {
     let reading = {
         let config = config.clone();
         spawn_blocking(move || load_credentials(&config))
@@ -97,7 +109,10 @@ pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunne
             }
             Err(panicked) => {
                 let reason = io::Error::from(panicked).to_string();
-                let state = EnrollmentState::Unreadable { cause: reason, is_permission_denied: false };
+                let state = EnrollmentState::Unreadable {
+                    cause: reason,
+                    is_permission_denied: false,
+                };
                 runner.record(evaluate::identity_check(&state, SystemTime::now()));
                 AgentCredentials::default()
             }
@@ -115,36 +130,59 @@ async fn trust_discovered_ca(
     config: &AgentConfig,
     credentials: &mut AgentCredentials,
 ) -> Option<CheckResult> {
-    let token = config.token.as_ref().and_then(|token| token.read().ok()).unwrap_or_default();
+    let token = config
+        .token
+        .as_ref()
+        .and_then(|token| token.read().ok())
+        .unwrap_or_default();
     let ca = match enroll::discover_ca(config, &token, load_extra_ca(config).ok()?.as_ref()).await {
         Ok(discovered) => discovered?,
         Err(EnrollError::CaUnavailable(cause)) => {
-            return Some(
-                CheckKind::Ca.failed(cause, "check the gateway URL, or pass its CA certificate with --ca"),
-            );
+            return Some(CheckKind::Ca.failed(
+                cause,
+                "check the gateway URL, or pass its CA certificate with --ca",
+            ));
         }
         Err(_) => return None,
     };
-    credentials.tls = Some(GatewayTls::new(ca.roots.clone(), ca.load_balancer_cas, None, uplink::ALPN).ok()?);
+    credentials.tls =
+        Some(GatewayTls::new(ca.roots.clone(), ca.load_balancer_cas, None, uplink::ALPN).ok()?);
     let check = CheckKind::Ca.passed(format!("trusting {}", ca.description));
-    credentials.ca_sources.insert(0, CaSource { description: ca.description, store: ca.roots });
+    credentials.ca_sources.insert(
+        0,
+        CaSource {
+            description: ca.description,
+            store: ca.roots,
+        },
+    );
     Some(check)
 }
 
 fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, AgentCredentials) {
     let ca = read_configured_ca(config);
     let (state, identity) = load_identity(config, ca.as_ref().ok().and_then(Option::as_deref));
-    let mut credentials = AgentCredentials { identity, ..AgentCredentials::default() };
+    let mut credentials = AgentCredentials {
+        identity,
+        ..AgentCredentials::default()
+    };
     let hint = match &ca {
         Err(_) => {
             "--ca must be a readable PEM file; run `warren ca` on the gateway host to print its CA certificate"
         }
-        Ok(_) if !config.extra_ca.is_empty() => "check that every file in `extra_ca` is a readable PEM file",
-        Ok(_) => "install the system CA certificates, or pass the gateway's CA certificate with --ca",
+        Ok(_) if !config.extra_ca.is_empty() => {
+            "check that every file in `extra_ca` is a readable PEM file"
+        }
+        Ok(_) => {
+            "install the system CA certificates, or pass the gateway's CA certificate with --ca"
+        }
     };
     let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
         Ok(()) => {
-            let description: Vec<_> = credentials.ca_sources.iter().map(|ca| &*ca.description).collect();
+            let description: Vec<_> = credentials
+                .ca_sources
+                .iter()
+                .map(|ca| &*ca.description)
+                .collect();
             CheckKind::Ca.passed(format!("trusting {}", description.join(" and ")))
         }
         Err(error) => CheckKind::Ca.failed(error_chain(&error), hint),
@@ -154,23 +192,37 @@ fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, Agen
 
 /// Reads the `ca` file, if configured, and checks that it contains a certificate.
 fn read_configured_ca(config: &AgentConfig) -> Result<Option<String>, CaCheckError> {
-    let Some(path) = &config.ca else { return Ok(None) };
+    let Some(path) = &config.ca else {
+        return Ok(None);
+    };
     let text = read_ca_file(path)?;
-    tls::roots_from_pem(&text).map_err(|source| CaCheckError::Invalid { path: path.clone(), source })?;
+    tls::roots_from_pem(&text).map_err(|source| CaCheckError::Invalid {
+        path: path.clone(),
+        source,
+    })?;
     Ok(Some(text))
 }
 
-fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Option<AgentIdentity>) {
+fn load_identity(
+    config: &AgentConfig,
+    ca: Option<&str>,
+) -> (EnrollmentState, Option<AgentIdentity>) {
     let data_dir = DataDir::open_read_only(&config.data_dir);
     let not_enrolled = |left| {
-        let text =
-            config.token.as_ref().ok_or(EnrollError::NoToken).and_then(enroll::read_registration_token);
+        let text = config
+            .token
+            .as_ref()
+            .ok_or(EnrollError::NoToken)
+            .and_then(enroll::read_registration_token);
         if let Some(token) = text.as_deref().ok().and_then(ServiceAccountToken::parse) {
             let account = token.account().to_owned();
             let lifetime = token.check_lifetime(SystemTime::now());
             return EnrollmentState::HasServiceAccount { account, lifetime };
         }
-        EnrollmentState::NotEnrolled { left, token: text.map(|text| read_token_claims(&text)) }
+        EnrollmentState::NotEnrolled {
+            left,
+            token: text.map(|text| read_token_claims(&text)),
+        }
     };
     if data_dir.has_left_group() {
         return (not_enrolled(true), None);
@@ -181,7 +233,13 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
             let io = cause.downcast_ref::<io::Error>();
             io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
         });
-        (EnrollmentState::Unreadable { cause: error_chain(error), is_permission_denied }, None)
+        (
+            EnrollmentState::Unreadable {
+                cause: error_chain(error),
+                is_permission_denied,
+            },
+            None,
+        )
     };
     let identity = match data_dir.load_identity(ca) {
         Ok(Some(identity)) => identity,
@@ -201,13 +259,19 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
         group: ids.group,
         group_name: ids.group_name.clone(),
         validity,
-        token: config.token.as_ref().is_some_and(|token| token.read().is_ok()),
+        token: config
+            .token
+            .as_ref()
+            .is_some_and(|token| token.read().is_ok()),
     };
     (state, Some(identity))
 }
 
 fn read_token_claims(text: &str) -> TokenClaims {
-    TokenClaims { group: enroll::claimed_group(text), expiry: enroll::claimed_expiry(text) }
+    TokenClaims {
+        group: enroll::claimed_group(text),
+        expiry: enroll::claimed_expiry(text),
+    }
 }
 
 /// Loads the CAs that a starting agent would trust: `ca` or the system store, the bundle received
@@ -229,18 +293,32 @@ fn load_trusted_cas(
         },
     }
     if let Some(identity) = &credentials.identity {
-        add("the CA received at enrollment".to_owned(), identity.peer_cas.clone());
+        add(
+            "the CA received at enrollment".to_owned(),
+            identity.peer_cas.clone(),
+        );
     }
     for path in &config.extra_ca {
-        add(format!("`{}` (extra_ca)", path.display()), TrustStore::from_pem(&read_ca_file(path)?)?);
+        add(
+            format!("`{}` (extra_ca)", path.display()),
+            TrustStore::from_pem(&read_ca_file(path)?)?,
+        );
     }
     let gateway_cas = match &credentials.identity {
         Some(identity) => identity.gateway_cas.clone(),
         None => TrustStore::new(tls::gateway_roots(ca, None)?)?,
     };
-    let client_cert = credentials.identity.as_ref().map(|identity| identity.certificate.clone());
+    let client_cert = credentials
+        .identity
+        .as_ref()
+        .map(|identity| identity.certificate.clone());
     let extra_ca = load_extra_ca(config)?;
-    credentials.tls = Some(GatewayTls::new(gateway_cas, extra_ca, client_cert, uplink::ALPN)?);
+    credentials.tls = Some(GatewayTls::new(
+        gateway_cas,
+        extra_ca,
+        client_cert,
+        uplink::ALPN,
+    )?);
     credentials.ca_sources = ca_sources;
     Ok(())
 }

@@ -61,31 +61,51 @@ impl<'a> LinkTester<'a> {
         gateway: &'a GatewayUrl,
     ) -> Option<Self> {
         let connector = config.proxy.connector(credentials.trust_stores());
-        Some(Self { config, gateway, tls: credentials.tls.as_ref()?, connector })
+        Some(Self {
+            config,
+            gateway,
+            tls: credentials.tls.as_ref()?,
+            connector,
+        })
     }
 
     /// Looks for an MTU black hole (RFC 2923, section 2.1): a path on which a request stalls, unless both
     /// ends use a smaller maximum segment size. `address` is the gateway's, or `None` behind a proxy, which
     /// chooses its own segment size.
-    pub(super) async fn check_mtu(&self, address: Option<SocketAddr>, runner: &mut CheckRunner<'_>) {
+    pub(super) async fn check_mtu(
+        &self,
+        address: Option<SocketAddr>,
+        runner: &mut CheckRunner<'_>,
+    ) {
         let search = async {
             let connector = self.connector.as_ref();
             let first = self.probe(connector, FIRST_PROBE_TIMEOUT).await;
             if first != ProbeOutcome::Stalled {
                 return mtu_check(&[first], &[]);
             }
-            let full_size = join_all((0..FULL_SIZE_PROBES).map(|_| self.probe(connector, FULL_SIZE_TIMEOUT)));
+            let full_size =
+                join_all((0..FULL_SIZE_PROBES).map(|_| self.probe(connector, FULL_SIZE_TIMEOUT)));
             let connectors: Vec<SmallSegments> = match address.filter(|_| cfg!(unix)) {
-                Some(address) => CANDIDATE_MTUS.map(|mtu| SmallSegments { address, mtu }).into(),
+                Some(address) => CANDIDATE_MTUS
+                    .map(|mtu| SmallSegments { address, mtu })
+                    .into(),
                 None => Vec::new(),
             };
-            let small = join_all(connectors.iter().map(|small| self.probe(small, SMALL_TIMEOUT)));
+            let small = join_all(
+                connectors
+                    .iter()
+                    .map(|small| self.probe(small, SMALL_TIMEOUT)),
+            );
             let (full_size, small) = tokio::join!(full_size, small);
             mtu_check(&full_size, &small)
         };
         // The next check reports an expired deadline.
-        if let Ok(Timed { result: Some(check), .. }) =
-            runner.run_step(2 * FULL_SIZE_TIMEOUT, Box::pin(search)).await
+        if let Ok(Timed {
+            result: Some(check),
+            ..
+        }) = runner
+            .run_step(2 * FULL_SIZE_TIMEOUT, Box::pin(search))
+            .await
         {
             runner.record(check.with_subject(self.gateway));
         }
@@ -94,7 +114,9 @@ impl<'a> LinkTester<'a> {
     /// Measures one connection in each direction.
     pub(super) async fn check_throughput(&self, runner: &mut CheckRunner<'_>) {
         let test = async {
-            let dialed = self.dial(self.connector.as_ref(), link_test::THROUGHPUT_HEADER, 1).await;
+            let dialed = self
+                .dial(self.connector.as_ref(), link_test::THROUGHPUT_HEADER, 1)
+                .await;
             let stream = dialed.map_err(std::io::Error::other)?.stream;
             // Root could select BBR where the agent cannot.
             if self.config.bbr && BbrSupport::detect().advice().is_none() {
@@ -103,18 +125,36 @@ impl<'a> LinkTester<'a> {
             }
             link_test::measure_throughput(stream).await
         };
-        let check = match runner.run_step(2 * link_test::THROUGHPUT_TIMEOUT, Box::pin(test)).await {
-            Ok(Timed { result: Ok(measured), .. }) => throughput_check(measured),
-            Ok(Timed { result: Err(error), .. }) => {
-                CheckKind::Throughput.failed(error_chain(&error), "try again, and check the gateway's log")
-            }
+        let check = match runner
+            .run_step(2 * link_test::THROUGHPUT_TIMEOUT, Box::pin(test))
+            .await
+        {
+            Ok(Timed {
+                result: Ok(measured),
+                ..
+            }) => throughput_check(measured),
+            Ok(Timed {
+                result: Err(error), ..
+            }) => CheckKind::Throughput.failed(
+                error_chain(&error),
+                "try again, and check the gateway's log",
+            ),
             Err(expired) => evaluate::timed_out_result(CheckKind::Throughput, expired),
         };
         runner.record(check.with_subject(self.gateway));
     }
 
     async fn probe(&self, connector: &dyn Connector, limit: Duration) -> ProbeOutcome {
-        match timeout(limit, self.dial(connector, link_test::PADDING_HEADER, link_test::PADDING_SIZE)).await {
+        match timeout(
+            limit,
+            self.dial(
+                connector,
+                link_test::PADDING_HEADER,
+                link_test::PADDING_SIZE,
+            ),
+        )
+        .await
+        {
             Ok(Err(DialError::Rejected { reason, .. })) if reason == link_test::PADDING_REASON => {
                 ProbeOutcome::Answered
             }
@@ -130,7 +170,8 @@ impl<'a> LinkTester<'a> {
         header: &'static str,
         length: usize,
     ) -> Result<DialedStream, DialError> {
-        let value = HeaderValue::try_from("1".repeat(length)).unwrap_or(HeaderValue::from_static("1"));
+        let value =
+            HeaderValue::try_from("1".repeat(length)).unwrap_or(HeaderValue::from_static("1"));
         let headers = HeaderMap::from_iter([(HeaderName::from_static(header), value)]);
         let url = self.gateway.to_string();
         let (tls, _) = self.tls.client_config(self.gateway);
@@ -158,7 +199,10 @@ impl Connector for SmallSegments {
                 set_mss(&socket, self.mtu - header_size)?;
                 socket.connect(self.address).await
             };
-            let failed = |source| DialError::Connect { address: self.address.to_string(), source };
+            let failed = |source| DialError::Connect {
+                address: self.address.to_string(),
+                source,
+            };
             connect.await.map(Transport::Tcp).map_err(failed)
         })
     }
@@ -186,12 +230,16 @@ fn mtu_check(full_size: &[ProbeOutcome], small: &[ProbeOutcome]) -> Option<Check
     let fix = "clamp the TCP MSS on the router or VPN, or allow ICMP \"fragmentation needed\" and \"packet \
                too big\" through firewalls";
     if small.is_empty() {
-        let message = "requests with full-size packets get no response, which may be an MTU black hole";
+        let message =
+            "requests with full-size packets get no response, which may be an MTU black hole";
         return Some(CheckKind::Mtu.warning(message).with_hint(fix));
     }
-    let mtu = CANDIDATE_MTUS[small.iter().position(|outcome| *outcome == ProbeOutcome::Answered)?];
-    let message =
-        format!("MTU black hole: full-size packets are dropped, but packets of {mtu} bytes get through");
+    let mtu = CANDIDATE_MTUS[small
+        .iter()
+        .position(|outcome| *outcome == ProbeOutcome::Answered)?];
+    let message = format!(
+        "MTU black hole: full-size packets are dropped, but packets of {mtu} bytes get through"
+    );
     Some(
         CheckKind::Mtu
             .failed(message, format!("set this host's MTU to {mtu}, {fix}"))
@@ -217,10 +265,20 @@ mod tests {
         let cases = [
             (vec![Answered], vec![], Some(CheckStatus::Ok), "get through"),
             (vec![Failed], vec![], None, ""),
-            (vec![Stalled, Answered], vec![Stalled, Answered], Some(CheckStatus::Ok), "get through"),
+            (
+                vec![Stalled, Answered],
+                vec![Stalled, Answered],
+                Some(CheckStatus::Ok),
+                "get through",
+            ),
             (vec![Stalled, Failed], vec![Answered], None, ""),
             (vec![Stalled, Stalled], vec![Stalled; 7], None, ""),
-            (vec![Stalled, Stalled], vec![], Some(CheckStatus::Warn), "may be"),
+            (
+                vec![Stalled, Stalled],
+                vec![],
+                Some(CheckStatus::Warn),
+                "may be",
+            ),
             (
                 vec![Stalled, Stalled],
                 vec![Stalled, Answered, Answered],
@@ -230,8 +288,15 @@ mod tests {
         ];
         for (full_size, small, status, text) in cases {
             let check = mtu_check(&full_size, &small);
-            assert_eq!(check.as_ref().map(|check| check.status), status, "{full_size:?} {small:?}");
-            assert!(check.is_none_or(|check| check.message.contains(text)), "{full_size:?} {small:?}");
+            assert_eq!(
+                check.as_ref().map(|check| check.status),
+                status,
+                "{full_size:?} {small:?}"
+            );
+            assert!(
+                check.is_none_or(|check| check.message.contains(text)),
+                "{full_size:?} {small:?}"
+            );
         }
     }
 }

@@ -21,13 +21,15 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
     for (name, folder) in &config.reloadable.folders {
         let kind = CheckKind::Folder;
         // The inner timeout fires first, and its error names the path that hangs.
-        let check = match runner.run_step(2 * DISK_TIMEOUT, registry.probe(name, folder, DISK_TIMEOUT)).await
+        let check = match runner
+            .run_step(2 * DISK_TIMEOUT, registry.probe(name, folder, DISK_TIMEOUT))
+            .await
         {
             Ok(timed) => match timed.result {
                 Ok(()) => kind.passed("readable").with_duration(timed.elapsed),
-                Err(error @ (OpenFolderError::Replaced { .. } | OpenFolderError::NotMounted { .. })) => {
-                    kind.failed(error.to_string(), MOUNT_HINT)
-                }
+                Err(
+                    error @ (OpenFolderError::Replaced { .. } | OpenFolderError::NotMounted { .. }),
+                ) => kind.failed(error.to_string(), MOUNT_HINT),
                 Err(error) => kind.failed(error.to_string(), PATH_HINT),
             },
             Err(timed_out) => evaluate::timed_out_result(kind, timed_out),
@@ -52,7 +54,11 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
 /// Warns about the commands that run as the agent's user or as root.
 fn privileged_user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<CheckResult> {
     let privileged = set.iter().filter(|(_, command)| {
-        command.limits.user.as_ref().is_none_or(|user| user.uid == 0 || Some(user.uid) == agent_uid)
+        command
+            .limits
+            .user
+            .as_ref()
+            .is_none_or(|user| user.uid == 0 || Some(user.uid) == agent_uid)
     });
     let names: Vec<_> = privileged.map(|(name, _)| name.as_str()).collect();
     let message = format!(
@@ -90,11 +96,23 @@ mod tests {
     fn commands_running_as_agent_or_root_get_a_warning() {
         let warns = |uid: Option<u32>| {
             let mut command =
-                CommandSpec::new(vec!["/bin/true".into()], String::new(), [].into(), false).unwrap();
-            command.limits.user =
-                uid.map(|uid| UnixUser { name: "u".into(), uid, gid: uid, home: "/".into() });
-            privileged_user_warning(&CommandSet::from([("a".parse().unwrap(), command)]), Some(990)).is_some()
+                CommandSpec::new(vec!["/bin/true".into()], String::new(), [].into(), false)
+                    .unwrap();
+            command.limits.user = uid.map(|uid| UnixUser {
+                name: "u".into(),
+                uid,
+                gid: uid,
+                home: "/".into(),
+            });
+            privileged_user_warning(
+                &CommandSet::from([("a".parse().unwrap(), command)]),
+                Some(990),
+            )
+            .is_some()
         };
-        assert_eq!([None, Some(0), Some(990), Some(1_000)].map(warns), [true, true, true, false]);
+        assert_eq!(
+            [None, Some(0), Some(990), Some(1_000)].map(warns),
+            [true, true, true, false]
+        );
     }
 }

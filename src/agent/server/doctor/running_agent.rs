@@ -43,8 +43,10 @@ pub(super) async fn check_running_agent(
     agent_id: Option<AgentId>,
     runner: &mut CheckRunner<'_>,
 ) {
-    let (Some(agent_id), Some(address)) = (agent_id, config.metrics.filter(|address| address.port() > 0))
-    else {
+    let (Some(agent_id), Some(address)) = (
+        agent_id,
+        config.metrics.filter(|address| address.port() > 0),
+    ) else {
         let reason = match (agent_id, config.metrics) {
             (None, _) => "the agent is not enrolled yet",
             (_, None) => "the agent has no metrics address (set one with --metrics 127.0.0.1:9101)",
@@ -55,7 +57,11 @@ pub(super) async fn check_running_agent(
     let fetch = async {
         let (readyz_status, readyz_body) = http_get(address, "/readyz").await?;
         let (_, metrics) = http_get(address, "/metrics").await?;
-        io::Result::Ok(AgentResponses { readyz_status, readyz_body, metrics })
+        io::Result::Ok(AgentResponses {
+            readyz_status,
+            readyz_body,
+            metrics,
+        })
     };
     match runner.run_step(REQUEST_TIMEOUT, fetch).await {
         Ok(timed) => {
@@ -65,17 +71,21 @@ pub(super) async fn check_running_agent(
             };
             let elapsed = timed.elapsed;
             for (number, check) in checks.into_iter().enumerate() {
-                runner.record(if number == 0 { check.with_duration(elapsed) } else { check });
+                runner.record(if number == 0 {
+                    check.with_duration(elapsed)
+                } else {
+                    check
+                });
             }
         }
         Err(super::StepTimeout::StepLimit { after }) => {
             // A stopped agent refuses the connection, so this one is running but cannot serve.
             let after = message_formatting::display_duration(after);
             let message = format!("no response from {address} within {after}; {NOT_CHECKED}");
-            runner.record(
-                CheckKind::Agent
-                    .failed(message, "the agent is suspended or overloaded; check its log, then restart it"),
-            );
+            runner.record(CheckKind::Agent.failed(
+                message,
+                "the agent is suspended or overloaded; check its log, then restart it",
+            ));
         }
         Err(timed_out) => runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out)),
     }
@@ -84,14 +94,21 @@ pub(super) async fn check_running_agent(
 /// Reports an agent that does not respond. This is only a warning, because it may have been stopped on
 /// purpose.
 fn no_response_warning(address: SocketAddr, reason: &str) -> CheckResult {
-    CheckKind::Agent.warning(format!("no response from {address}: {reason}; {NOT_CHECKED}")).with_hint(
-        "check that the agent is running (`systemctl status warren-agent`) and read its log \
+    CheckKind::Agent
+        .warning(format!(
+            "no response from {address}: {reason}; {NOT_CHECKED}"
+        ))
+        .with_hint(
+            "check that the agent is running (`systemctl status warren-agent`) and read its log \
             (`journalctl -u warren-agent`)",
-    )
+        )
 }
 
 /// Derives checks for the agent, its peers and its targets, in that order.
-pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) -> Vec<CheckResult> {
+pub(super) fn evaluate_responses(
+    responses: &AgentResponses,
+    agent_id: AgentId,
+) -> Vec<CheckResult> {
     let samples = MetricsText(&responses.metrics);
     let Some(id) = samples.first_label(metrics::INFO, "id") else {
         let hint = "set --metrics to an address that no other process uses";
@@ -99,14 +116,21 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
         return vec![CheckKind::Agent.warning(message).with_hint(hint)];
     };
     if id != agent_id.to_string() {
-        let message =
-            format!("the metrics address is in use by a different agent ({id}, expected {agent_id})");
+        let message = format!(
+            "the metrics address is in use by a different agent ({id}, expected {agent_id})"
+        );
         return vec![
-            CheckKind::Agent.warning(message).with_hint("give each agent its own --metrics address"),
+            CheckKind::Agent
+                .warning(message)
+                .with_hint("give each agent its own --metrics address"),
         ];
     }
     let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
-    let mut checks = Vec::from_iter(conditions.is_ready().then(|| evaluate_readiness(responses, samples)));
+    let mut checks = Vec::from_iter(
+        conditions
+            .is_ready()
+            .then(|| evaluate_readiness(responses, samples)),
+    );
     checks.extend(conditions.iter().filter_map(evaluate_condition));
     // What a revoked agent last knew about its group no longer matters.
     if conditions.contains(ConditionKind::Revoked) {
@@ -114,7 +138,11 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
     }
     let mut tunnels: Vec<_> = samples.samples(tunnel::TCP_RTT_SECONDS).collect();
     tunnels.sort_by_key(|&(labels, _)| labels);
-    checks.extend(tunnels.into_iter().filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)));
+    checks.extend(
+        tunnels
+            .into_iter()
+            .filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)),
+    );
     checks.push(evaluate_peers(samples));
     let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
     checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));
@@ -124,8 +152,16 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
 /// Evaluates an agent that reports no critical condition that this version knows.
 fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> CheckResult {
     if responses.readyz_status != 200 {
-        let reason = responses.readyz_body.lines().next().unwrap_or_default().replace(char::is_control, " ");
-        return CheckKind::Agent.failed(reason, "fix any failed checks above, then check the agent's log");
+        let reason = responses
+            .readyz_body
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .replace(char::is_control, " ");
+        return CheckKind::Agent.failed(
+            reason,
+            "fix any failed checks above, then check the agent's log",
+        );
     }
     let tunnels = samples.first_value(metrics::TUNNELS).unwrap_or_default();
     let noun = if tunnels < 2.0 { "tunnel" } else { "tunnels" };
@@ -150,14 +186,24 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
     const MIN_SEGMENTS: f64 = 5_000.0;
     let name = find_label(labels, "tunnel").filter(|_| rtt_s.is_finite())?;
     let algorithm = find_label(labels, "congestion_control")?;
-    let total =
-        |metric| samples.samples(metric).find(|(other, _)| *other == labels).map_or(0.0, |(_, value)| value);
+    let total = |metric| {
+        samples
+            .samples(metric)
+            .find(|(other, _)| *other == labels)
+            .map_or(0.0, |(_, value)| value)
+    };
     let sent = total(tunnel::TCP_SEGMENTS_TOTAL);
     let percent = 100.0 * total(tunnel::TCP_RETRANSMITS_TOTAL) / sent.max(1.0);
-    let message =
-        format!("{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted", rtt_s * 1e3);
+    let message = format!(
+        "{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted",
+        rtt_s * 1e3
+    );
     // Transfers that overflow the queue of a healthy link cause retransmissions too, most of all with BBR.
-    let max_percent = if algorithm.starts_with("bbr") { 25.0 } else { 10.0 };
+    let max_percent = if algorithm.starts_with("bbr") {
+        25.0
+    } else {
+        10.0
+    };
     let check = if sent >= MIN_SEGMENTS && percent >= max_percent {
         let hint = "the link is faulty or congested; see docs/guides/slow-links.md";
         CheckKind::Tunnel.warning(message).with_hint(hint)
@@ -169,8 +215,9 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
 
 fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
     let count_of = |health| {
-        let found =
-            samples.samples_by_label(group::GROUP_MEMBERS, "health").find(|(name, _)| *name == health);
+        let found = samples
+            .samples_by_label(group::GROUP_MEMBERS, "health")
+            .find(|(name, _)| *name == health);
         found.map_or(0.0, |(_, count)| count)
     };
     let up = count_of("up");
@@ -201,19 +248,26 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
 /// gauge is NaN.
 fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
     let mut conditions = samples.samples(metrics::RESOURCE_CONDITION);
-    let labels =
-        conditions.find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name));
-    let kind = labels.and_then(|(labels, _)| ConditionKind::from_code(find_label(labels, "condition")?));
+    let labels = conditions
+        .find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name));
+    let kind =
+        labels.and_then(|(labels, _)| ConditionKind::from_code(find_label(labels, "condition")?));
     let kind = kind.unwrap_or(ConditionKind::TargetDown);
     let cause = format!("{} ({})", kind.summary(), kind.code());
-    let hint =
-        format!("{}; search the agent's log for `resource is unhealthy` to see the error", kind.advice());
+    let hint = format!(
+        "{}; search the agent's log for `resource is unhealthy` to see the error",
+        kind.advice()
+    );
     let check = match up {
         up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
         up if up > 0.0 => CheckKind::Target
-            .warning(format!("recent health checks or connections failed: {cause}"))
+            .warning(format!(
+                "recent health checks or connections failed: {cause}"
+            ))
             .with_hint(hint),
-        up if up <= 0.0 => CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint),
+        up if up <= 0.0 => {
+            CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint)
+        }
         _ => return None,
     };
     Some(check.with_subject(name))
@@ -239,11 +293,14 @@ impl<'a> MetricsText<'a> {
 
     /// Returns the value of `label` and the sample value for each sample of metric `name`.
     fn samples_by_label(self, name: &str, label: &str) -> impl Iterator<Item = (&'a str, f64)> {
-        self.samples(name).filter_map(move |(labels, value)| Some((find_label(labels, label)?, value)))
+        self.samples(name)
+            .filter_map(move |(labels, value)| Some((find_label(labels, label)?, value)))
     }
 
     fn first_label(self, name: &str, label: &str) -> Option<&'a str> {
-        self.samples_by_label(name, label).map(|(value, _)| value).next()
+        self.samples_by_label(name, label)
+            .map(|(value, _)| value)
+            .next()
     }
 
     fn first_value(self, name: &str) -> Option<f64> {
@@ -263,18 +320,28 @@ fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
 /// Sends a GET request and returns the status and body. An unspecified address means loopback.
 async fn http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     let socket = TcpStream::connect(warren_net::listen::local_client_address(address)).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
+        .await
+        .map_err(io::Error::other)?;
     let request = Request::get(path)
         .header(header::HOST, address.to_string())
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;
     let fetch = async {
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?;
         let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE)
+            .collect()
+            .await;
         let body = body.map_err(io::Error::other)?;
-        Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
+        Ok((
+            status,
+            String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        ))
     };
     let mut fetch = std::pin::pin!(fetch);
     tokio::select! {

@@ -22,12 +22,18 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
         let source = &secret.source;
         let check = match source {
             SecretSource::Env(variable) => {
-                let reason = format!("environment variable {variable} is only visible to the running agent");
+                let reason =
+                    format!("environment variable {variable} is only visible to the running agent");
                 CheckKind::Secret.skipped(reason).with_subject(name)
             }
-            _ => match runner.run_step(READ_TIMEOUT, vault_client.check_readable(source)).await {
+            _ => match runner
+                .run_step(READ_TIMEOUT, vault_client.check_readable(source))
+                .await
+            {
                 Ok(timed) => evaluate_read(name, source, timed.result).with_duration(timed.elapsed),
-                Err(timed_out) => evaluate::timed_out_result(CheckKind::Secret, timed_out).with_subject(name),
+                Err(timed_out) => {
+                    evaluate::timed_out_result(CheckKind::Secret, timed_out).with_subject(name)
+                }
             },
         };
         runner.record(check);
@@ -35,7 +41,11 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
     vault_client.shutdown().await;
 }
 
-fn evaluate_read(name: &Name, source: &SecretSource, result: Result<(), SourceError>) -> CheckResult {
+fn evaluate_read(
+    name: &Name,
+    source: &SecretSource,
+    result: Result<(), SourceError>,
+) -> CheckResult {
     let from = source.description();
     let check = match result {
         Ok(()) => CheckKind::Secret.passed(format!("readable from {from}")),
@@ -56,9 +66,19 @@ mod tests {
     fn unreadable_secret_fails_with_its_name() {
         let name = "orders-db".parse().unwrap();
         let source = "vault:kv/data/orders#password".parse().unwrap();
-        let check = evaluate_read(&name, &source, Err(SourceError::VaultRequest("Vault is sealed".into())));
-        assert_eq!((check.status, check.subject.as_deref()), (CheckStatus::Failed, Some("orders-db")));
+        let check = evaluate_read(
+            &name,
+            &source,
+            Err(SourceError::VaultRequest("Vault is sealed".into())),
+        );
+        assert_eq!(
+            (check.status, check.subject.as_deref()),
+            (CheckStatus::Failed, Some("orders-db"))
+        );
         assert_eq!(check.message, "failed to read from Vault: Vault is sealed");
-        assert_eq!(evaluate_read(&name, &source, Ok(())).status, CheckStatus::Ok);
+        assert_eq!(
+            evaluate_read(&name, &source, Ok(())).status,
+            CheckStatus::Ok
+        );
     }
 }

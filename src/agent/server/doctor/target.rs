@@ -26,7 +26,9 @@ pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut 
     let time_limit = config.reloadable.dial_timeout;
     let probe = targets.probe(&app.target, time_limit);
     let check = match runner.run_step(time_limit + TIMEOUT_MARGIN, probe).await {
-        Ok(timed) => evaluate::target_check(timed.result.as_ref().copied()).with_duration(timed.elapsed),
+        Ok(timed) => {
+            evaluate::target_check(timed.result.as_ref().copied()).with_duration(timed.elapsed)
+        }
         Err(timed_out) => evaluate::timed_out_result(CheckKind::Target, timed_out),
     };
     runner.record(check.with_subject(&app.target));

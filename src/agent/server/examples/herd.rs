@@ -4,7 +4,10 @@
 //! Prints a JSON line whenever one of these counts changes: running agents, agents with a verified tunnel,
 //! and tunnels. Exits when stdin is closed.
 
-#![expect(clippy::print_stdout, reason = "the example reports its counts on stdout")]
+#![expect(
+    clippy::print_stdout,
+    reason = "the example reports its counts on stdout"
+)]
 
 use std::{
     fs, io,
@@ -42,8 +45,15 @@ struct HerdArgs {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args = HerdArgs::parse()?;
-    let threads = if args.count <= MAX_AGENTS_ON_ONE_THREAD { 1 } else { 2 };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+    let threads = if args.count <= MAX_AGENTS_ON_ONE_THREAD {
+        1
+    } else {
+        2
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .enable_all()
+        .build()?;
     runtime.block_on(run(args))
 }
 
@@ -56,8 +66,12 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
         let started_tx = started_tx.clone();
         let stop = stop.clone();
         agents.spawn(async move {
-            let built = Box::pin(stop.run_until_cancelled(Agent::build(config, Default::default()))).await;
-            let Some(agent) = built.transpose().map_err(|error| format!("agent {number}: {error}"))? else {
+            let built =
+                Box::pin(stop.run_until_cancelled(Agent::build(config, Default::default()))).await;
+            let Some(agent) = built
+                .transpose()
+                .map_err(|error| format!("agent {number}: {error}"))?
+            else {
                 return Ok(());
             };
             let _ = started_tx.send(agent.watch_uplink()).await;
@@ -82,10 +96,17 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             read = stdin.read(&mut byte) => if read? == 0 { break },
         }
         let tunnels = || watched.iter().map(|agent| agent.borrow().verified);
-        let counts = (watched.len(), tunnels().filter(|count| *count > 0).count(), tunnels().sum::<usize>());
+        let counts = (
+            watched.len(),
+            tunnels().filter(|count| *count > 0).count(),
+            tunnels().sum::<usize>(),
+        );
         if counts != last {
             last = counts;
-            println!("{{\"agents\":{},\"reached\":{},\"tunnels\":{}}}", counts.0, counts.1, counts.2);
+            println!(
+                "{{\"agents\":{},\"reached\":{},\"tunnels\":{}}}",
+                counts.0, counts.1, counts.2
+            );
         }
     }
     stop.cancel();
@@ -97,17 +118,28 @@ impl HerdArgs {
     fn parse() -> io::Result<Self> {
         let usage_error = || io::Error::other(USAGE);
         let args: Vec<String> = std::env::args().skip(1).collect();
-        let Ok([gateway, ca, tokens, data_dir, first, count]) = <[String; 6]>::try_from(args) else {
+        let Ok([gateway, ca, tokens, data_dir, first, count]) = <[String; 6]>::try_from(args)
+        else {
             return Err(usage_error());
         };
-        let tokens: Vec<String> = fs::read_to_string(tokens)?.lines().map(String::from).collect();
+        let tokens: Vec<String> = fs::read_to_string(tokens)?
+            .lines()
+            .map(String::from)
+            .collect();
         let number = |text: String| text.parse().map_err(|_| usage_error());
         let first = number(first)?;
         let count = number(count)?;
         if tokens.is_empty() {
             return Err(usage_error());
         }
-        Ok(Self { gateway, ca: ca.into(), tokens, data_dir: data_dir.into(), first, count })
+        Ok(Self {
+            gateway,
+            ca: ca.into(),
+            tokens,
+            data_dir: data_dir.into(),
+            first,
+            count,
+        })
     }
 
     fn agent_config(&self, number: usize) -> Result<AgentConfig, Box<dyn std::error::Error>> {

@@ -74,7 +74,13 @@ impl RenewalTask {
         renewed: mpsc::Sender<()>,
         late: LateRenewal,
     ) -> Self {
-        Self { identity, client, renewed, late, swept: CancellationToken::new() }
+        Self {
+            identity,
+            client,
+            renewed,
+            late,
+            swept: CancellationToken::new(),
+        }
     }
 
     /// Returns the token that is canceled when the agent must stop and enroll again.
@@ -96,11 +102,20 @@ impl RenewalTask {
         let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
         while let Some(schedule) = self.compute_renewal_schedule() {
             let mut is_rejected = false;
-            while let Some(wait) = schedule.time_until_due(SystemTime::now()).filter(|_| !is_rejected) {
-                is_rejected = sleep_unless_rejected(wait.min(CLOCK_CHECK_INTERVAL), &mut rejections).await;
+            while let Some(wait) = schedule
+                .time_until_due(SystemTime::now())
+                .filter(|_| !is_rejected)
+            {
+                is_rejected =
+                    sleep_unless_rejected(wait.min(CLOCK_CHECK_INTERVAL), &mut rejections).await;
             }
-            if self.renew_with_retry(&schedule, is_rejected, &mut rejections).await {
-                self.late.conditions.clear(ConditionKind::CertificateExpired);
+            if self
+                .renew_with_retry(&schedule, is_rejected, &mut rejections)
+                .await
+            {
+                self.late
+                    .conditions
+                    .clear(ConditionKind::CertificateExpired);
                 rejections.mark_unchanged();
                 self.confirm_renewal().await;
                 if is_rejected {
@@ -114,7 +129,10 @@ impl RenewalTask {
     fn compute_renewal_schedule(&self) -> Option<RenewalSchedule> {
         match self.identity.validity() {
             Ok(validity) => {
-                let expires = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
+                let expires = validity
+                    .not_after
+                    .duration_since(UNIX_EPOCH)
+                    .unwrap_or_default();
                 ::metrics::gauge!(metrics::CERTIFICATE_EXPIRY).set(expires.as_secs_f64());
                 Some(RenewalSchedule::new(validity, rand::random()))
             }
@@ -139,15 +157,23 @@ impl RenewalTask {
         let mut backoff = schedule.retry_backoff();
         let mut urgent_backoff = Backoff::SLOW;
         if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
-            self.late.conditions.raise(ConditionKind::CertificateExpired, "renewing it");
+            self.late
+                .conditions
+                .raise(ConditionKind::CertificateExpired, "renewing it");
         }
         loop {
             let urgency = schedule.urgency(SystemTime::now());
             let is_late = is_rejected || urgency == RenewalUrgency::Expired;
-            let result = if is_late { self.renew_late().await } else { self.renew().await };
+            let result = if is_late {
+                self.renew_late().await
+            } else {
+                self.renew().await
+            };
             let Err(error) = result else { return true };
             let refusal = match &error {
-                RenewalError::Gateway(GatewayRequestError::Rejected { reason, .. }) => Some(reason.as_str()),
+                RenewalError::Gateway(GatewayRequestError::Rejected { reason, .. }) => {
+                    Some(reason.as_str())
+                }
                 _ => None,
             };
             if refusal == Some(SWEPT) {
@@ -165,7 +191,9 @@ impl RenewalTask {
             let expires_in = message_formatting::display_duration(remaining);
             match urgency {
                 RenewalUrgency::Expired => {
-                    self.late.conditions.raise(ConditionKind::CertificateExpired, &error);
+                    self.late
+                        .conditions
+                        .raise(ConditionKind::CertificateExpired, &error);
                     tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
                 }
                 _ if refusal.is_some() => {
@@ -189,15 +217,22 @@ impl RenewalTask {
     /// with.
     fn prepare_to_enroll_again(&self) {
         if self.late.token.is_none() {
-            return tracing::error!("this ephemeral agent was removed; restart it with a registration token");
+            return tracing::error!(
+                "this ephemeral agent was removed; restart it with a registration token"
+            );
         }
         match self.identity.abandon() {
             Ok(()) => {
-                tracing::warn!("this ephemeral agent was removed while it was offline, enrolling again");
+                tracing::warn!(
+                    "this ephemeral agent was removed while it was offline, enrolling again"
+                );
                 self.swept.cancel();
             }
             Err(error) => {
-                tracing::error!(error = error_chain(&error), "failed to discard the agent's identity")
+                tracing::error!(
+                    error = error_chain(&error),
+                    "failed to discard the agent's identity"
+                )
             }
         }
     }
@@ -205,9 +240,9 @@ impl RenewalTask {
     /// Tells a gateway that the new certificate is in use.
     async fn confirm_renewal(&self) {
         for _ in 0..CONFIRM_ATTEMPTS {
-            let pending = self
-                .client
-                .call_any_gateway(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+            let pending = self.client.call_any_gateway(|mut client| async move {
+                client.confirm(v1::ConfirmRequest {}).await
+            });
             match pending.await {
                 Ok(_) => return,
                 Err(error) => {
@@ -222,22 +257,32 @@ impl RenewalTask {
     }
 
     async fn renew(&self) -> Result<(), RenewalError> {
-        self.request_renewal(&self.client, v1::RenewRequest::default()).await
+        self.request_renewal(&self.client, v1::RenewRequest::default())
+            .await
     }
 
     /// Renews without presenting the certificate in the handshake. After the grace period, tries the token.
     async fn renew_late(&self) -> Result<(), RenewalError> {
         let certificate = self.identity.certificate.leaf().to_vec().into();
         let name = self.late.name.clone();
-        let request = v1::RenewRequest { certificate, name, ..Default::default() };
+        let request = v1::RenewRequest {
+            certificate,
+            name,
+            ..Default::default()
+        };
         let result = self.request_renewal(&self.late.client, request).await;
-        if let (Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })), Some(token)) =
-            (&result, &self.late.token)
+        if let (
+            Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })),
+            Some(token),
+        ) = (&result, &self.late.token)
         {
             match self.reenroll(token).await {
                 Ok(()) => return Ok(()),
                 Err(error) => {
-                    tracing::debug!(error = error_chain(&error), "failed to re-enroll with the token")
+                    tracing::debug!(
+                        error = error_chain(&error),
+                        "failed to re-enroll with the token"
+                    )
                 }
             }
         }
@@ -249,23 +294,35 @@ impl RenewalTask {
         client: &FailoverClient,
         request: v1::RenewRequest,
     ) -> Result<(), RenewalError> {
-        let request = v1::RenewRequest { csr: self.identity.create_csr()?.into(), ..request };
+        let request = v1::RenewRequest {
+            csr: self.identity.create_csr()?.into(),
+            ..request
+        };
         let response = client.call_any_gateway(|mut client| {
             let request = request.clone();
             async move { client.renew(request).await }
         });
         let response = response.await?;
-        let issued = IssuedCertificate { certificate: response.certificate, bundle: response.bundle };
+        let issued = IssuedCertificate {
+            certificate: response.certificate,
+            bundle: response.bundle,
+        };
         self.install_certificate(&issued)?;
-        let expires = i64::try_from(response.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
-        tracing::info!(expires = expires.map(tracing::field::display), "certificate renewed");
+        let expires = i64::try_from(response.not_after_s)
+            .ok()
+            .and_then(|at| Timestamp::from_second(at).ok());
+        tracing::info!(
+            expires = expires.map(tracing::field::display),
+            "certificate renewed"
+        );
         Ok(())
     }
 
     /// Enrolls again with the registration token. If the gateway has forgotten this agent and assigns another
     /// ID, the certificate is rejected because it does not match the stored identity.
     async fn reenroll(&self, token: &RegistrationToken) -> Result<(), RenewalError> {
-        let request = enroll::build_enroll_request(token, self.identity.create_csr()?, &self.late.name)?;
+        let request =
+            enroll::build_enroll_request(token, self.identity.create_csr()?, &self.late.name)?;
         let response = enroll::send_enroll_request(&self.late.client, &request).await?;
         let (ids, issued) = enroll::parse_enroll_response(response)?;
         self.install_certificate(&issued)?;
@@ -322,14 +379,24 @@ impl RenewalSchedule {
     fn new(validity: Validity, random: u64) -> Self {
         // Certificates are backdated to tolerate clock skew. That margin is not part of the lifetime.
         let issued_at = (validity.not_before + CLOCK_SKEW_ALLOWANCE).min(validity.not_after);
-        let lifetime = validity.not_after.duration_since(issued_at).unwrap_or_default();
+        let lifetime = validity
+            .not_after
+            .duration_since(issued_at)
+            .unwrap_or_default();
         let jitter = (lifetime / 10).mul_f64(random as f64 / u64::MAX as f64);
-        Self { validity, renew_at: issued_at + lifetime / 2 - jitter, lifetime }
+        Self {
+            validity,
+            renew_at: issued_at + lifetime / 2 - jitter,
+            lifetime,
+        }
     }
 
     /// Returns the time until renewal, or `None` if it is due.
     fn time_until_due(&self, now: SystemTime) -> Option<Duration> {
-        self.renew_at.duration_since(now).ok().filter(|wait| !wait.is_zero())
+        self.renew_at
+            .duration_since(now)
+            .ok()
+            .filter(|wait| !wait.is_zero())
     }
 
     fn urgency(&self, now: SystemTime) -> RenewalUrgency {
@@ -366,7 +433,13 @@ mod tests {
 
     fn one_week_validity() -> (SystemTime, Validity) {
         let now = UNIX_EPOCH + 20_000 * DAY;
-        (now, Validity { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + 7 * DAY })
+        (
+            now,
+            Validity {
+                not_before: now - CLOCK_SKEW_ALLOWANCE,
+                not_after: now + 7 * DAY,
+            },
+        )
     }
 
     #[test]
@@ -375,7 +448,10 @@ mod tests {
         let latest = RenewalSchedule::new(validity, 0);
         assert_eq!(latest.time_until_due(now), Some(7 * DAY / 2));
         let earliest = RenewalSchedule::new(validity, u64::MAX);
-        assert_eq!(earliest.time_until_due(now), Some(7 * DAY / 2 - 7 * DAY / 10));
+        assert_eq!(
+            earliest.time_until_due(now),
+            Some(7 * DAY / 2 - 7 * DAY / 10)
+        );
         assert_eq!(latest.time_until_due(now + 4 * DAY), None);
     }
 
@@ -384,15 +460,20 @@ mod tests {
         let (now, validity) = one_week_validity();
         let schedule = RenewalSchedule::new(validity, 0);
         assert_eq!(schedule.urgency(now + 4 * DAY), RenewalUrgency::Normal);
-        assert_eq!(schedule.urgency(now + 5 * DAY), RenewalUrgency::ExpiringSoon);
+        assert_eq!(
+            schedule.urgency(now + 5 * DAY),
+            RenewalUrgency::ExpiringSoon
+        );
         assert_eq!(schedule.urgency(now + 8 * DAY), RenewalUrgency::Expired);
     }
 
     #[test]
     fn shortest_certificate_allows_retries_before_expiry() {
         let now = UNIX_EPOCH + 20_000 * DAY;
-        let validity =
-            Validity { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + Duration::from_secs(60) };
+        let validity = Validity {
+            not_before: now - CLOCK_SKEW_ALLOWANCE,
+            not_after: now + Duration::from_secs(60),
+        };
         let schedule = RenewalSchedule::new(validity, 0);
         assert_eq!(schedule.time_until_due(now), Some(Duration::from_secs(30)));
         let mut backoff = schedule.retry_backoff();
@@ -403,7 +484,11 @@ mod tests {
     #[test]
     fn slow_clock_does_not_cause_renewal_loop() {
         let (now, validity) = one_week_validity();
-        assert!(RenewalSchedule::new(validity, 0).time_until_due(now - 30 * DAY).is_some());
+        assert!(
+            RenewalSchedule::new(validity, 0)
+                .time_until_due(now - 30 * DAY)
+                .is_some()
+        );
     }
 
     fn renewal_task(
@@ -412,7 +497,8 @@ mod tests {
         token: &str,
     ) -> (RenewalTask, mpsc::Receiver<()>) {
         let client = |client_cert| {
-            let tls = GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
+            let tls =
+                GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
             FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls)
         };
         let late = LateRenewal {
@@ -424,7 +510,12 @@ mod tests {
         };
         let (renewed_tx, renewed) = mpsc::channel(1);
         (
-            RenewalTask::new(identity.clone(), client(Some(identity.certificate.clone())), renewed_tx, late),
+            RenewalTask::new(
+                identity.clone(),
+                client(Some(identity.certificate.clone())),
+                renewed_tx,
+                late,
+            ),
             renewed,
         )
     }
@@ -450,14 +541,19 @@ mod tests {
         assert!(refused.contains("warren agents approve agt-1"), "{refused}");
 
         let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);
-        assert!(Box::pin(renewal.renew_with_retry(&schedule, false, &mut watch::channel(()).1)).await);
+        assert!(
+            Box::pin(renewal.renew_with_retry(&schedule, false, &mut watch::channel(()).1)).await
+        );
         assert_eq!(renewed.try_recv(), Ok(()));
         assert!(identity.validity().unwrap().remaining(SystemTime::now()) > Duration::ZERO);
         renewal.renew().await.unwrap();
         // This gateway assigns a new id each time. The agent refuses an id that is not its own.
         let before = identity.certificate.leaf();
-        let other =
-            renewal.reenroll(&RegistrationToken::from(VALID_TOKEN.to_owned())).await.unwrap_err().to_string();
+        let other = renewal
+            .reenroll(&RegistrationToken::from(VALID_TOKEN.to_owned()))
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(other.contains("data directory is inconsistent"), "{other}");
         assert_eq!(identity.certificate.leaf(), before);
     }
@@ -480,9 +576,15 @@ mod tests {
         gateway.mark_cloned();
         let refused = renewal.renew().await.unwrap_err();
         assert!(
-            matches!(refused, RenewalError::Gateway(GatewayRequestError::Rejected { .. })),
+            matches!(
+                refused,
+                RenewalError::Gateway(GatewayRequestError::Rejected { .. })
+            ),
             "{refused:?}"
         );
-        assert!(refused.to_string().contains("identity_cloned"), "{refused:?}");
+        assert!(
+            refused.to_string().contains("identity_cloned"),
+            "{refused:?}"
+        );
     }
 }

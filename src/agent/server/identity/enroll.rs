@@ -38,7 +38,10 @@ pub enum EnrollError {
     #[error("the token is a user or caller token, not a registration token")]
     WrongTokenType,
     #[error("failed to read token file `{}`", path.display())]
-    TokenFile { path: PathBuf, source: std::io::Error },
+    TokenFile {
+        path: PathBuf,
+        source: std::io::Error,
+    },
     /// The gateway rejected the token.
     #[error(transparent)]
     Rejected(GatewayRequestError),
@@ -71,7 +74,10 @@ pub(crate) async fn enroll(
     conditions: &ProcessConditions,
 ) -> Result<(), EnrollError> {
     let token = config.token.as_ref().ok_or(EnrollError::NoToken)?;
-    let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
+    let csr = data_dir
+        .load_or_create_key()?
+        .csr_der()
+        .map_err(StoredIdentityError::from)?;
     let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
     let mut backoff = Backoff::default();
     let mut proxy_backoff = Backoff::REJECTED;
@@ -95,7 +101,9 @@ pub(crate) async fn enroll(
                 | EnrollError::CaUnavailable(_)),
             ) => {
                 conditions.raise(ConditionKind::NotEnrolled, &error.to_string());
-                let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
+                let wait = backoff
+                    .next_delay(rand::random())
+                    .max(Duration::from_millis(50));
                 tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
             }
@@ -138,18 +146,27 @@ async fn attempt_enrollment(
     extra_ca: Option<&Arc<TrustStore>>,
 ) -> Result<v1::EnrollResponse, EnrollError> {
     let request = build_enroll_request(token, csr, &config.name)?;
-    let discovered = if ca.is_none() { discover_ca(config, &request.token, extra_ca).await? } else { None };
+    let discovered = if ca.is_none() {
+        discover_ca(config, &request.token, extra_ca).await?
+    } else {
+        None
+    };
     let (roots, extra_ca) = match discovered {
         Some(discovered) => (discovered.roots, discovered.load_balancer_cas),
-        None => (TrustStore::new(tls::gateway_roots(ca, None)?)?, extra_ca.cloned()),
+        None => (
+            TrustStore::new(tls::gateway_roots(ca, None)?)?,
+            extra_ca.cloned(),
+        ),
     };
     let connector = config.proxy.connector(extra_ca.iter().chain([&roots]));
     let tls = GatewayTls::new(roots, extra_ca, None, ALPN)?;
     let client = FailoverClient::new(config.gateways.clone(), connector, tls);
-    send_enroll_request(&client, &request).await.map_err(|error| match error {
-        GatewayRequestError::Rejected { .. } => EnrollError::Rejected(error),
-        _ => EnrollError::Request(error),
-    })
+    send_enroll_request(&client, &request)
+        .await
+        .map_err(|error| match error {
+            GatewayRequestError::Rejected { .. } => EnrollError::Rejected(error),
+            _ => EnrollError::Request(error),
+        })
 }
 
 /// Returns the group that a token claims, without verifying the signature.
@@ -176,7 +193,12 @@ pub(crate) fn build_enroll_request(
     let token = read_registration_token(token)?;
     let name = name.to_owned();
     let version = crate::VERSION.to_owned();
-    Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
+    Ok(v1::EnrollRequest {
+        token,
+        csr: csr.into(),
+        name,
+        version,
+    })
 }
 
 /// Sends the enrollment request, without retrying.
@@ -198,7 +220,11 @@ pub(crate) fn read_token(token: &RegistrationToken) -> Result<String, EnrollErro
         let path = token.file().unwrap_or(std::path::Path::new("")).to_owned();
         EnrollError::TokenFile { path, source }
     })?;
-    if contents.is_empty() { Err(EnrollError::NoToken) } else { Ok(contents) }
+    if contents.is_empty() {
+        Err(EnrollError::NoToken)
+    } else {
+        Ok(contents)
+    }
 }
 
 /// Like [`read_token`], but rejects user and caller tokens.
@@ -217,8 +243,18 @@ pub(crate) fn parse_enroll_response(
     let invalid = |error: warren_core::id::IdError| EnrollError::InvalidResponse(error.to_string());
     let agent: AgentId = response.agent_id.parse().map_err(invalid)?;
     let group: GroupId = response.group_id.parse().map_err(invalid)?;
-    let ids = AgentIds { agent, group, group_name: response.group_name };
-    Ok((ids, IssuedCertificate { certificate: response.certificate, bundle: response.bundle }))
+    let ids = AgentIds {
+        agent,
+        group,
+        group_name: response.group_name,
+    };
+    Ok((
+        ids,
+        IssuedCertificate {
+            certificate: response.certificate,
+            bundle: response.bundle,
+        },
+    ))
 }
 
 #[cfg(test)]
@@ -227,15 +263,22 @@ mod tests {
 
     #[test]
     fn user_and_caller_tokens_are_not_sent_for_enrollment() {
-        let token = RegistrationToken::from(warren_identity::bearer_secret::PREFIX.to_owned() + "abc");
-        assert!(matches!(build_enroll_request(&token, Vec::new(), "a"), Err(EnrollError::WrongTokenType)));
+        let token =
+            RegistrationToken::from(warren_identity::bearer_secret::PREFIX.to_owned() + "abc");
+        assert!(matches!(
+            build_enroll_request(&token, Vec::new(), "a"),
+            Err(EnrollError::WrongTokenType)
+        ));
     }
 
     #[test]
     fn claimed_group_is_read_from_token_subject() {
         let group = GroupId::from_random(5);
         let body = URL_SAFE_NO_PAD.encode(format!("{{\"sub\":\"{group}\"}}"));
-        assert_eq!(claimed_group(&format!("head.{body}.signature")), Some(group));
+        assert_eq!(
+            claimed_group(&format!("head.{body}.signature")),
+            Some(group)
+        );
         for text in ["", "a.b.c", "a", "a..c"] {
             assert_eq!(claimed_group(text), None, "{text}");
         }

@@ -43,7 +43,11 @@ pub(crate) const ALPN: &[&str] = &["h2"];
 pub enum GatewayRequestError {
     /// The gateway rejected the request. Retrying will not help.
     #[error("{gateway} rejected the request: {message} ({reason})")]
-    Rejected { gateway: String, reason: String, message: String },
+    Rejected {
+        gateway: String,
+        reason: String,
+        message: String,
+    },
     /// An operator must approve this agent first. Retry until then.
     #[error("{message}")]
     AwaitingApproval { message: String },
@@ -81,23 +85,42 @@ impl Interceptor for InstanceMetadata {
 
 impl FailoverClient {
     /// Creates the client. `tls` must offer [`ALPN`].
-    pub(crate) fn new(gateways: Vec<GatewayUrl>, connector: Arc<dyn Connector>, tls: GatewayTls) -> Self {
-        Self { gateways, learned: None, connector, tls, instance: InstanceMetadata::default() }
+    pub(crate) fn new(
+        gateways: Vec<GatewayUrl>,
+        connector: Arc<dyn Connector>,
+        tls: GatewayTls,
+    ) -> Self {
+        Self {
+            gateways,
+            learned: None,
+            connector,
+            tls,
+            instance: InstanceMetadata::default(),
+        }
     }
 
     /// Also uses the learned URLs that have carried a tunnel.
     pub(crate) fn with_learned_urls(self, list: &GatewayList) -> Self {
-        Self { learned: Some(list.clone()), ..self }
+        Self {
+            learned: Some(list.clone()),
+            ..self
+        }
     }
 
     /// Returns a client that uses only the configured URLs.
     pub(crate) fn without_learned_urls(&self) -> Self {
-        Self { learned: None, ..self.clone() }
+        Self {
+            learned: None,
+            ..self.clone()
+        }
     }
 
     /// Identifies this process to gateways, so that they can tell a restart from a restore or a clone.
     pub(crate) fn with_instance(self, instance: &AgentInstance) -> Self {
-        Self { instance: InstanceMetadata(Some(instance.to_string())), ..self }
+        Self {
+            instance: InstanceMetadata(Some(instance.to_string())),
+            ..self
+        }
     }
 
     /// Tries the gateways in order until one accepts the request. Each attempt takes at most 45 s, including
@@ -122,19 +145,24 @@ impl FailoverClient {
             };
             tracing::debug!(%gateway, %error, "gateway request failed");
             match error {
-                GatewayRequestError::Rejected { ref reason, .. } if reason == REVOKED => return Err(error),
+                GatewayRequestError::Rejected { ref reason, .. } if reason == REVOKED => {
+                    return Err(error);
+                }
                 // The other gateways would answer the same.
                 GatewayRequestError::AwaitingApproval { .. } => return Err(error),
-                GatewayRequestError::Rejected { .. } => first_rejection = first_rejection.or(Some(error)),
-                GatewayRequestError::Unreachable { .. } | GatewayRequestError::ProxyRejected { .. } => {
-                    last_error = Some(error)
+                GatewayRequestError::Rejected { .. } => {
+                    first_rejection = first_rejection.or(Some(error))
                 }
+                GatewayRequestError::Unreachable { .. }
+                | GatewayRequestError::ProxyRejected { .. } => last_error = Some(error),
             }
         }
-        Err(first_rejection.or(last_error).unwrap_or_else(|| GatewayRequestError::Unreachable {
-            gateway: "any gateway".to_owned(),
-            cause: "no gateways are configured".to_owned(),
-        }))
+        Err(first_rejection
+            .or(last_error)
+            .unwrap_or_else(|| GatewayRequestError::Unreachable {
+                gateway: "any gateway".to_owned(),
+                cause: "no gateways are configured".to_owned(),
+            }))
     }
 
     async fn call_gateway<T, F>(
@@ -150,10 +178,13 @@ impl FailoverClient {
             .await
             .map_err(|_| timeout_error(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
             .map_err(|error| unreachable_error(gateway, error_chain(&error)))?;
-        let client = EnrollmentClient::with_interceptor(GatewayChannel(channel), self.instance.clone());
+        let client =
+            EnrollmentClient::with_interceptor(GatewayChannel(channel), self.instance.clone());
         let response = timeout(REQUEST_TIMEOUT, call(client)).await;
         let response = response.map_err(|_| timeout_error(gateway, "request", REQUEST_TIMEOUT))?;
-        response.map(Response::into_inner).map_err(|status| grpc_status_to_error(gateway, &status))
+        response
+            .map(Response::into_inner)
+            .map_err(|status| grpc_status_to_error(gateway, &status))
     }
 
     /// Connects to the gateway itself. Where TLS is terminated, a request would only reveal and use up the
@@ -165,9 +196,14 @@ impl FailoverClient {
             return Err(unreachable_error(gateway, cause));
         }
         dialed.map_err(|error| {
-            let cause = observer.describe_untrusted(gateway, &error).unwrap_or_else(|| error_chain(&error));
+            let cause = observer
+                .describe_untrusted(gateway, &error)
+                .unwrap_or_else(|| error_chain(&error));
             match error.is_proxy_rejection() {
-                true => GatewayRequestError::ProxyRejected { gateway: gateway.to_string(), cause },
+                true => GatewayRequestError::ProxyRejected {
+                    gateway: gateway.to_string(),
+                    cause,
+                },
                 false => unreachable_error(gateway, cause),
             }
         })
@@ -175,25 +211,40 @@ impl FailoverClient {
 }
 
 fn unreachable_error(gateway: &GatewayUrl, cause: String) -> GatewayRequestError {
-    GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause }
+    GatewayRequestError::Unreachable {
+        gateway: gateway.to_string(),
+        cause,
+    }
 }
 
 fn timeout_error(gateway: &GatewayUrl, step: &str, after: Duration) -> GatewayRequestError {
     unreachable_error(
         gateway,
-        format!("{step} timed out after {}", message_formatting::display_duration(after)),
+        format!(
+            "{step} timed out after {}",
+            message_formatting::display_duration(after)
+        ),
     )
 }
 
 /// Starts HTTP/2 on an existing connection. The channel serves one call and does not reconnect.
-async fn channel(gateway: &GatewayUrl, stream: TlsStream) -> Result<Channel, tonic::transport::Error> {
+async fn channel(
+    gateway: &GatewayUrl,
+    stream: TlsStream,
+) -> Result<Channel, tonic::transport::Error> {
     // Use http://, because tonic would add its own TLS layer for https://. The URL only sets `:authority`.
     let authority = format!("http://{}:{}", bracket_ipv6(gateway.host()), gateway.port());
     let mut stream = Some(TokioIo::new(stream));
     let connector = service_fn(move |_| {
-        future::ready(stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
+        future::ready(
+            stream
+                .take()
+                .ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)),
+        )
     });
-    Endpoint::from_shared(authority)?.connect_with_connector(connector).await
+    Endpoint::from_shared(authority)?
+        .connect_with_connector(connector)
+        .await
 }
 
 /// Formats an error and its chain of sources as `a: b: c`, omitting repeated messages.
@@ -205,7 +256,8 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
         let is_refusal = cause
             .downcast_ref::<io::Error>()
             .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-        let is_repeated = chain.contains(&text) || (is_refusal && chain.ends_with("refused the connection"));
+        let is_repeated =
+            chain.contains(&text) || (is_refusal && chain.ends_with("refused the connection"));
         if !is_repeated {
             chain = format!("{chain}: {text}");
         }
@@ -217,7 +269,10 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
 /// Classifies an error. Only a gateway sends a reason code, so an error without one is always retried.
 fn grpc_status_to_error(gateway: &GatewayUrl, status: &Status) -> GatewayRequestError {
     let gateway = gateway.to_string();
-    let reason = status.metadata().get(REASON_KEY).and_then(|value| value.to_str().ok());
+    let reason = status
+        .metadata()
+        .get(REASON_KEY)
+        .and_then(|value| value.to_str().ok());
     let is_final = matches!(
         status.code(),
         Code::InvalidArgument
@@ -230,28 +285,38 @@ fn grpc_status_to_error(gateway: &GatewayUrl, status: &Status) -> GatewayRequest
             | Code::OutOfRange
     );
     match reason {
-        Some(AWAITING_APPROVAL) => {
-            GatewayRequestError::AwaitingApproval { message: add_approval_hint(status.message()) }
-        }
+        Some(AWAITING_APPROVAL) => GatewayRequestError::AwaitingApproval {
+            message: add_approval_hint(status.message()),
+        },
         Some(reason) if is_final => GatewayRequestError::Rejected {
             gateway,
             reason: reason.to_owned(),
             message: status.message().to_owned(),
         },
-        _ => GatewayRequestError::Unreachable { gateway, cause: describe_status(status) },
+        _ => GatewayRequestError::Unreachable {
+            gateway,
+            cause: describe_status(status),
+        },
     }
 }
 
 /// Appends the `warren agents approve` command to the gateway's `message`, using the agent ID found in that
 /// message.
 fn add_approval_hint(message: &str) -> String {
-    let agent = message.split_whitespace().find(|word| word.starts_with("agt-")).unwrap_or("AGENT");
+    let agent = message
+        .split_whitespace()
+        .find(|word| word.starts_with("agt-"))
+        .unwrap_or("AGENT");
     format!("{message} (run `warren agents approve {agent}`)")
 }
 
 /// Formats a gRPC status with its sources. Its own `Display` implementation contains `Debug` output.
 fn describe_status(status: &Status) -> String {
-    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    let message = if status.message().is_empty() {
+        status.code().description()
+    } else {
+        status.message()
+    };
     match status.source().map(error_chain) {
         Some(cause) if cause.contains(message) => cause,
         Some(cause) => format!("{message}: {cause}"),
@@ -260,7 +325,11 @@ fn describe_status(status: &Status) -> String {
 }
 
 fn bracket_ipv6(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+    if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
 }
 
 #[cfg(test)]
@@ -280,7 +349,9 @@ mod tests {
     fn grpc_status_is_classified_as_rejection_or_transient() {
         let gateway = "https://gw.corp".parse().unwrap();
         let mut refused = Status::permission_denied("token was rotated away");
-        refused.metadata_mut().insert(REASON_KEY, "token_rotated".parse().unwrap());
+        refused
+            .metadata_mut()
+            .insert(REASON_KEY, "token_rotated".parse().unwrap());
         let classified = grpc_status_to_error(&gateway, &refused);
         assert!(
             matches!(&classified, GatewayRequestError::Rejected { reason, .. } if reason == "token_rotated")
@@ -308,9 +379,11 @@ mod tests {
         let gateway = FakeGateway::start(Arc::new(TestSite::new()), 1).await;
         let roots = TrustStore::from_pem(&TestSite::new().authority.bundle_pem()).unwrap();
         let tls = GatewayTls::new(roots, None, None, ALPN).unwrap();
-        let failover = FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
-        let pending = failover
-            .call_any_gateway(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
+        let failover =
+            FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
+        let pending = failover.call_any_gateway(|mut client| async move {
+            client.renew(v1::RenewRequest::default()).await
+        });
         let error = pending.await.unwrap_err();
         assert!(matches!(error, GatewayRequestError::Unreachable { .. }));
         assert!(error.to_string().contains("--ca"), "{error}");
@@ -331,9 +404,15 @@ mod tests {
             let gateways = urls.iter().map(|url| url.parse().unwrap()).collect();
             let tls = GatewayTls::new(roots(), None, None, ALPN).unwrap();
             let failover = FailoverClient::new(gateways, Arc::new(Direct), tls);
-            let csr = warren_identity::PrivateKey::generate().unwrap().csr_der().unwrap();
-            let request =
-                v1::EnrollRequest { token: VALID_TOKEN.into(), csr: csr.into(), ..Default::default() };
+            let csr = warren_identity::PrivateKey::generate()
+                .unwrap()
+                .csr_der()
+                .unwrap();
+            let request = v1::EnrollRequest {
+                token: VALID_TOKEN.into(),
+                csr: csr.into(),
+                ..Default::default()
+            };
             failover
                 .call_any_gateway(|mut client| {
                     let request = request.clone();
@@ -342,12 +421,23 @@ mod tests {
                 .await
         };
         let dead = format!("https://{dead}");
-        call_any_gateway(&[&dead, &silent_url, &refusing.url, &good.url]).await.unwrap();
-        assert_eq!((refusing.enrollment_count(), good.enrollment_count()), (0, 1));
+        call_any_gateway(&[&dead, &silent_url, &refusing.url, &good.url])
+            .await
+            .unwrap();
+        assert_eq!(
+            (refusing.enrollment_count(), good.enrollment_count()),
+            (0, 1)
+        );
         let error = call_any_gateway(&[&refusing.url, &dead]).await.unwrap_err();
-        assert!(matches!(error, GatewayRequestError::Rejected { .. }), "{error}");
+        assert!(
+            matches!(error, GatewayRequestError::Rejected { .. }),
+            "{error}"
+        );
         let error = call_any_gateway(&[&dead]).await.unwrap_err();
-        assert!(matches!(error, GatewayRequestError::Unreachable { .. }), "{error}");
+        assert!(
+            matches!(error, GatewayRequestError::Unreachable { .. }),
+            "{error}"
+        );
     }
 
     #[tokio::test]
@@ -356,7 +446,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
-                socket.write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n").await.unwrap();
+                socket
+                    .write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n")
+                    .await
+                    .unwrap();
                 // Keep the connection open until the client has read the response.
                 let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
             }
@@ -373,10 +466,14 @@ mod tests {
             Arc::new(ViaProxy::new(proxy, Vec::new())),
             tls.unwrap(),
         );
-        let pending = failover
-            .call_any_gateway(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
+        let pending = failover.call_any_gateway(|mut client| async move {
+            client.renew(v1::RenewRequest::default()).await
+        });
         let error = pending.await.unwrap_err();
-        assert!(matches!(error, GatewayRequestError::ProxyRejected { .. }), "{error}");
+        assert!(
+            matches!(error, GatewayRequestError::ProxyRejected { .. }),
+            "{error}"
+        );
         assert_eq!(
             error.to_string(),
             format!(
@@ -390,6 +487,9 @@ mod tests {
         #[derive(Debug, Error)]
         #[error("outer")]
         struct Outer(#[source] io::Error);
-        assert_eq!(error_chain(&Outer(io::Error::other("inner"))), "outer: inner");
+        assert_eq!(
+            error_chain(&Outer(io::Error::other("inner"))),
+            "outer: inner"
+        );
     }
 }

@@ -22,8 +22,10 @@ use crate::{
 /// Timeout for detecting this host's address.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Documentation addresses (RFC 5737 and RFC 3849) that select the default routes. Nothing is sent to them.
-const DEFAULT_ROUTE_PROBES: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
 
 /// Detects this host's current address from its route to a gateway.
 #[derive(Debug, Clone)]
@@ -41,7 +43,9 @@ pub(crate) async fn initial_peer_address(
     data_dir: &DataDir,
     bound: Option<SocketAddr>,
 ) -> (String, Option<AddressDetector>) {
-    let Some(bound) = bound else { return (RELAY_ONLY_ADDRESS.to_owned(), None) };
+    let Some(bound) = bound else {
+        return (RELAY_ONLY_ADDRESS.to_owned(), None);
+    };
     if let Some(configured) = &config.peer_advertise {
         return (configured.to_string(), None);
     }
@@ -49,22 +53,34 @@ pub(crate) async fn initial_peer_address(
         return (bound.to_string(), None);
     }
     let gateways = GatewayList::load(config).proven_urls();
-    let detector = AddressDetector { gateways, proxy: config.proxy.clone(), bound };
+    let detector = AddressDetector {
+        gateways,
+        proxy: config.proxy.clone(),
+        bound,
+    };
     let detected = detect_ip_with_fallback(&detector, data_dir).await;
     let address = detected.map(|ip| SocketAddr::new(ip, bound.port()).to_string());
-    (address.unwrap_or_else(|| RELAY_ONLY_ADDRESS.to_owned()), Some(detector))
+    (
+        address.unwrap_or_else(|| RELAY_ONLY_ADDRESS.to_owned()),
+        Some(detector),
+    )
 }
 
 impl AddressDetector {
     /// Returns the current `HOST:PORT`, or `None` while there is no route to a gateway.
     pub(crate) async fn detect(&self) -> Option<String> {
-        let detected = timeout(DETECT_TIMEOUT, self.detect_ip()).await.ok().flatten()?;
+        let detected = timeout(DETECT_TIMEOUT, self.detect_ip())
+            .await
+            .ok()
+            .flatten()?;
         Some(SocketAddr::new(detected, self.bound.port()).to_string())
     }
 
     async fn detect_ip(&self) -> Option<IpAddr> {
         for gateway in &self.gateways {
-            let Ok(first_hops) = resolve_host(self.proxy.first_hop(gateway).0).await else { continue };
+            let Ok(first_hops) = resolve_host(self.proxy.first_hop(gateway).0).await else {
+                continue;
+            };
             let sources: Vec<_> = first_hops.into_iter().filter_map(source_ip_to).collect();
             let is_proxied = self.proxy.proxy_for(gateway).is_some();
             if let Some(chosen) = choose_ip(self.bound.ip(), sources, is_proxied, other_local_ips) {
@@ -92,9 +108,18 @@ fn choose_ip(
     sources.sort_by_key(IpAddr::is_ipv6);
     let is_usable = |ip: &IpAddr| accepts(bound, *ip) && is_reachable_from_other_hosts(*ip);
     // A host whose only network is loopback, and which runs the gateway too, has all of its peers on it.
-    let loopback =
-        || sources.iter().copied().find(|ip| !is_proxied && ip.is_loopback() && accepts(bound, *ip));
-    sources.iter().copied().find(is_usable).or_else(|| others().into_iter().find(is_usable)).or_else(loopback)
+    let loopback = || {
+        sources
+            .iter()
+            .copied()
+            .find(|ip| !is_proxied && ip.is_loopback() && accepts(bound, *ip))
+    };
+    sources
+        .iter()
+        .copied()
+        .find(is_usable)
+        .or_else(|| others().into_iter().find(is_usable))
+        .or_else(loopback)
 }
 
 /// Returns whether a socket that is bound to the wildcard address `bound` accepts connections to `ip`.
@@ -115,15 +140,28 @@ fn is_reachable_from_other_hosts(ip: IpAddr) -> bool {
 fn other_local_ips() -> Vec<IpAddr> {
     let read_column = |path: &str, column: usize| -> Vec<u128> {
         let table = fs::read_to_string(path).unwrap_or_default();
-        let cells = table.lines().filter_map(|line| line.split_whitespace().nth(column));
-        cells.filter_map(|cell| u128::from_str_radix(cell, 16).ok()).filter(|network| *network != 0).collect()
+        let cells = table
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(column));
+        cells
+            .filter_map(|cell| u128::from_str_radix(cell, 16).ok())
+            .filter(|network| *network != 0)
+            .collect()
     };
     // The kernel prints IPv4 networks in host byte order.
-    let ipv4 =
-        read_column("/proc/net/route", 1).into_iter().filter_map(|network| u32::try_from(network).ok());
+    let ipv4 = read_column("/proc/net/route", 1)
+        .into_iter()
+        .filter_map(|network| u32::try_from(network).ok());
     let ipv4 = ipv4.map(|network| IpAddr::V4(Ipv4Addr::from(u32::from_be(network) | 1)));
-    let ipv6 = read_column("/proc/net/if_inet6", 0).into_iter().map(|own| IpAddr::V6(own.into()));
-    DEFAULT_ROUTE_PROBES.into_iter().chain(ipv4).chain(ipv6).filter_map(source_ip_to).collect()
+    let ipv6 = read_column("/proc/net/if_inet6", 0)
+        .into_iter()
+        .map(|own| IpAddr::V6(own.into()));
+    DEFAULT_ROUTE_PROBES
+        .into_iter()
+        .chain(ipv4)
+        .chain(ipv6)
+        .filter_map(source_ip_to)
+        .collect()
 }
 
 /// Returns the address of the interface that routes to a gateway or its proxy, or `None` if the host has no
@@ -139,8 +177,11 @@ async fn detect_ip_with_fallback(detector: &AddressDetector, data_dir: &DataDir)
     let is_accepted = |ip: &IpAddr| accepts(detector.bound.ip(), *ip);
     let previous = data_dir.last_peer_address().filter(is_accepted);
     let retained = previous.filter(|address| UdpSocket::bind((*address, 0)).is_ok());
-    let other =
-        || other_local_ips().into_iter().find(|ip| is_accepted(ip) && is_reachable_from_other_hosts(*ip));
+    let other = || {
+        other_local_ips()
+            .into_iter()
+            .find(|ip| is_accepted(ip) && is_reachable_from_other_hosts(*ip))
+    };
     let fallback = retained.or_else(other).or(previous);
     if let Some(address) = fallback {
         tracing::warn!(%address, "the agent found no route to a gateway, so it is advertising a fallback address to its peers");
@@ -153,8 +194,11 @@ async fn detect_ip_with_fallback(detector: &AddressDetector, data_dir: &DataDir)
 /// Returns the source address that the kernel would use to reach `destination`. Sends nothing.
 fn source_ip_to(destination: IpAddr) -> Option<IpAddr> {
     let destination = destination.to_canonical();
-    let any: IpAddr =
-        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if destination.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((destination, 443)).ok()?;
     socket.local_addr().ok().map(|local| local.ip())
@@ -167,15 +211,31 @@ mod tests {
 
     #[test]
     fn advertised_address_is_accepted_by_the_socket_and_usable_by_peers() {
-        let ips = |list: &str| list.split_whitespace().map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
+        let ips = |list: &str| {
+            list.split_whitespace()
+                .map(|ip| ip.parse().unwrap())
+                .collect::<Vec<IpAddr>>()
+        };
         // The socket, the addresses toward the first hop, whether that is a proxy, the other addresses.
         let table = [
             ("::", "fd99::11 10.0.0.5", false, "", "10.0.0.5"),
             ("::", "fd99::11", false, "172.17.0.1", "fd99::11"),
-            ("0.0.0.0", "fd99::11", false, "10.0.0.5 fd99::11", "10.0.0.5"),
+            (
+                "0.0.0.0",
+                "fd99::11",
+                false,
+                "10.0.0.5 fd99::11",
+                "10.0.0.5",
+            ),
             ("0.0.0.0", "fd99::11", false, "fd99::11", ""),
             ("::", "127.0.0.1", true, "10.0.0.5", "10.0.0.5"),
-            ("::", "::1", true, "169.254.1.1 192.0.0.2 fe80::1 fd99::11", "fd99::11"),
+            (
+                "::",
+                "::1",
+                true,
+                "169.254.1.1 192.0.0.2 fe80::1 fd99::11",
+                "fd99::11",
+            ),
             ("::", "127.0.0.1", true, "", ""),
             ("::", "127.0.0.1", false, "10.0.0.5", "10.0.0.5"),
             ("::", "127.0.0.1", false, "", "127.0.0.1"),
@@ -183,8 +243,14 @@ mod tests {
             ("::", "", false, "10.0.0.5", ""),
         ];
         for (bound, sources, is_proxied, others, expected) in table {
-            let chosen = choose_ip(bound.parse().unwrap(), ips(sources), is_proxied, || ips(others));
-            assert_eq!(chosen, ips(expected).pop(), "{bound} with {sources} and {others}");
+            let chosen = choose_ip(bound.parse().unwrap(), ips(sources), is_proxied, || {
+                ips(others)
+            });
+            assert_eq!(
+                chosen,
+                ips(expected).pop(),
+                "{bound} with {sources} and {others}"
+            );
         }
     }
 
@@ -212,7 +278,10 @@ mod tests {
         assert_eq!(retained, Some(previous));
         let both = detector_for(&[unresolvable, loopback]);
         let detected = detect_ip_with_fallback(&both, &data_dir).await.unwrap();
-        assert_ne!(detected, previous, "the second gateway is used if the first does not resolve");
+        assert_ne!(
+            detected, previous,
+            "the second gateway is used if the first does not resolve"
+        );
         assert_eq!(data_dir.last_peer_address(), Some(detected));
         assert_eq!(
             detector_for(&[unresolvable]).detect().await,

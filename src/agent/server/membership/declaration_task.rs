@@ -39,7 +39,8 @@ struct DeclarationTracker {
 
 impl DeclarationTask {
     pub(crate) async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.declare_whenever_needed()).await;
+        stop.run_until_cancelled(self.declare_whenever_needed())
+            .await;
     }
 
     async fn declare_whenever_needed(&self) {
@@ -50,8 +51,10 @@ impl DeclarationTask {
             let view = views.borrow_and_update().clone();
             if !tracker.must_declare(&view, &self.attributes) {
                 let declared = self.attributes.quick_start.as_ref();
-                let conflict = declared.and_then(|declared| describe_conflict(&view.state, declared));
-                self.conditions.set(ConditionKind::QuickStartConflict, conflict.as_deref());
+                let conflict =
+                    declared.and_then(|declared| describe_conflict(&view.state, declared));
+                self.conditions
+                    .set(ConditionKind::QuickStartConflict, conflict.as_deref());
                 drop(view);
                 if views.changed().await.is_err() {
                     return;
@@ -62,15 +65,30 @@ impl DeclarationTask {
             // Only a gateway can tell whether this process is a clone, which must not replace the original's labels.
             if self.uplink.borrow().verified == 0 {
                 drop(view);
-                if self.uplink.clone().wait_for(|uplink| uplink.verified > 0).await.is_err() {
+                if self
+                    .uplink
+                    .clone()
+                    .wait_for(|uplink| uplink.verified > 0)
+                    .await
+                    .is_err()
+                {
                     return;
                 }
                 continue;
             }
-            let command = GroupCommand::Declare { member: view.me, attributes: self.attributes.clone() };
-            match self.group.propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT).await {
+            let command = GroupCommand::Declare {
+                member: view.me,
+                attributes: self.attributes.clone(),
+            };
+            match self
+                .group
+                .propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT)
+                .await
+            {
                 Ok(Ok(_)) => tracing::info!("labels and quick-start resource declared"),
-                Ok(Err(error)) => tracing::warn!(%error, "group rejected the agent's declaration, retrying"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "group rejected the agent's declaration, retrying")
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to declare labels and quick-start resource, retrying")
                 }
@@ -83,10 +101,15 @@ impl DeclarationTask {
 impl DeclarationTracker {
     fn must_declare(&mut self, view: &GroupView, attributes: &AgentAttributes) -> bool {
         let state = &view.state;
-        let Some(member) = state.members.get(&view.me) else { return false };
+        let Some(member) = state.members.get(&view.me) else {
+            return false;
+        };
         let needs_resource = attributes.quick_start.as_ref().is_some_and(|own| {
             self.has_seen_resource |= state.config.resources.contains_key(&own.resource);
-            !self.has_seen_resource && state.declarations().was_deleted_since(own, member.declared_at)
+            !self.has_seen_resource
+                && state
+                    .declarations()
+                    .was_deleted_since(own, member.declared_at)
         });
         needs_resource || member.attributes != *attributes
     }
@@ -94,19 +117,26 @@ impl DeclarationTracker {
 
 /// Explains why the resource with the declared name does not lead to the declared target, if it does not.
 fn describe_conflict(state: &GroupState, declared: &QuickStartDeclaration) -> Option<String> {
-    let QuickStartDeclaration { resource: name, target } = declared;
+    let QuickStartDeclaration {
+        resource: name,
+        target,
+    } = declared;
     let status = state.declarations().status(declared);
     let Some(resource) = state.config.resources.get(name) else {
-        let detail =
-            "the group has too many resources, or too many quick-start resources without agents; delete some";
+        let detail = "the group has too many resources, or too many quick-start resources without agents; delete some";
         return (status == QuickStartStatus::NoRoom).then(|| detail.to_owned());
     };
     match (status, &resource.agents.quick_start) {
-        (QuickStartStatus::Conflict, Some(other)) => {
-            Some(format!("another agent declares resource `{name}` with target {other}, not {target}"))
-        }
-        (QuickStartStatus::OperatorManaged, _) if resource.targets().all(|other| other != target) => {
-            Some(format!("an operator has configured resource `{name}` with {}, not {target}", resource.kind))
+        (QuickStartStatus::Conflict, Some(other)) => Some(format!(
+            "another agent declares resource `{name}` with target {other}, not {target}"
+        )),
+        (QuickStartStatus::OperatorManaged, _)
+            if resource.targets().all(|other| other != target) =>
+        {
+            Some(format!(
+                "an operator has configured resource `{name}` with {}, not {target}",
+                resource.kind
+            ))
         }
         _ => None,
     }
@@ -129,21 +159,42 @@ mod tests {
     #[test]
     fn deleted_resource_is_declared_again_only_after_a_restart() {
         let me = AgentId::from_random(1);
-        let declared =
-            QuickStartDeclaration { resource: "db".parse().unwrap(), target: "a:1".parse().unwrap() };
-        let attributes =
-            AgentAttributes { quick_start: Some(declared.clone()), ..AgentAttributes::default() };
+        let declared = QuickStartDeclaration {
+            resource: "db".parse().unwrap(),
+            target: "a:1".parse().unwrap(),
+        };
+        let attributes = AgentAttributes {
+            quick_start: Some(declared.clone()),
+            ..AgentAttributes::default()
+        };
         let apply = |state: &mut GroupState, command| {
-            state.apply(&Proposal { request: RequestId(rand::random()), at_ms: 1, command }).unwrap();
+            state
+                .apply(&Proposal {
+                    request: RequestId(rand::random()),
+                    at_ms: 1,
+                    command,
+                })
+                .unwrap();
         };
         let must_declare = |tracker: &mut DeclarationTracker, state: &GroupState| {
             tracker.must_declare(&GroupView::new(me, Arc::new(state.clone())), &attributes)
         };
-        let declare = GroupCommand::Declare { member: me, attributes: attributes.clone() };
+        let declare = GroupCommand::Declare {
+            member: me,
+            attributes: attributes.clone(),
+        };
         let mut state = GroupState::default();
         let mut tracker = DeclarationTracker::default();
         let (name, peer_address, version) = Default::default();
-        apply(&mut state, GroupCommand::Join { member: me, name, peer_address, version });
+        apply(
+            &mut state,
+            GroupCommand::Join {
+                member: me,
+                name,
+                peer_address,
+                version,
+            },
+        );
         assert!(must_declare(&mut tracker, &state));
         apply(&mut state, declare.clone());
         assert!(!must_declare(&mut tracker, &state));

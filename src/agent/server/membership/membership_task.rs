@@ -17,7 +17,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
 use warren_core::{
-    group::view::GroupView, id::AgentId, limits::backoff::Backoff, message_formatting, status::ConditionKind,
+    group::view::GroupView, id::AgentId, limits::backoff::Backoff, message_formatting,
+    status::ConditionKind,
 };
 use warren_group::{Group, JoinError};
 use warren_net::conditions::ProcessConditions;
@@ -87,7 +88,10 @@ enum MembershipError {
          `warren agents revoke ID` for each, and the gateway restores the config on the new agents",
         log_holders.join(", ")
     )]
-    FirstJoin { error: JoinError, log_holders: Vec<String> },
+    FirstJoin {
+        error: JoinError,
+        log_holders: Vec<String>,
+    },
 }
 
 impl MembershipTask {
@@ -114,7 +118,8 @@ impl MembershipTask {
     async fn suspend_while_displaced(&self) {
         let mut uplink = self.uplink.clone();
         loop {
-            self.group.set_suspended(uplink.borrow_and_update().is_displaced);
+            self.group
+                .set_suspended(uplink.borrow_and_update().is_displaced);
             if uplink.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -151,8 +156,13 @@ impl MembershipTask {
         loop {
             // The tunnel may open while the request is in flight.
             let new_tunnel = wait_for_new_tunnel(self.uplink.clone());
-            let Err(error) = self.try_join().await else { return };
-            if matches!(error, MembershipError::Gateway(GatewayRequestError::Rejected { .. })) {
+            let Err(error) = self.try_join().await else {
+                return;
+            };
+            if matches!(
+                error,
+                MembershipError::Gateway(GatewayRequestError::Rejected { .. })
+            ) {
                 let wait = rejected_backoff.next_delay(rand::random());
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "gateway rejected the request to join the group");
                 // A gateway that accepts a tunnel no longer rejects this agent.
@@ -177,8 +187,14 @@ impl MembershipTask {
             Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
             discovered => discovered,
         };
-        let needs_approval = matches!(discovered, Err(GatewayRequestError::AwaitingApproval { .. }));
-        self.conditions.set(ConditionKind::ReplacementApprovalRequired, needs_approval.then_some(""));
+        let needs_approval = matches!(
+            discovered,
+            Err(GatewayRequestError::AwaitingApproval { .. })
+        );
+        self.conditions.set(
+            ConditionKind::ReplacementApprovalRequired,
+            needs_approval.then_some(""),
+        );
         if let Ok(discovery) = &discovered {
             self.group.set_peer_hints(&discovery.peers);
         }
@@ -197,7 +213,9 @@ impl MembershipTask {
             let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
             return join_result.map_err(|error| match discovery.log_holders {
                 // The gateway asks for an approval only if a member is connected, so none needs revoking.
-                log_holders if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) => {
+                log_holders
+                    if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) =>
+                {
                     error.into()
                 }
                 log_holders => MembershipError::FirstJoin { error, log_holders },
@@ -224,22 +242,38 @@ impl MembershipTask {
 
     /// Returns whether the group's record has this agent's current name, address and version.
     fn is_member_record_current(&self, view: &GroupView) -> bool {
-        let Some(member) = view.state.members.get(&self.me) else { return false };
-        member.peer_address == self.address && member.name == self.name && member.version == crate::VERSION
+        let Some(member) = view.state.members.get(&self.me) else {
+            return false;
+        };
+        member.peer_address == self.address
+            && member.name == self.name
+            && member.version == crate::VERSION
     }
 
     async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {
         let peer_address = self.address.clone();
         let name = self.name.clone();
         let site_key = self.config.borrow().secrets.site_key.clone();
-        let site_key_proof = site_key.map(|key| key.prove_possession(self.me)).unwrap_or_default().into();
-        let request = v1::DiscoverRequest { peer_address, has_log, name, site_key_proof };
+        let site_key_proof = site_key
+            .map(|key| key.prove_possession(self.me))
+            .unwrap_or_default()
+            .into();
+        let request = v1::DiscoverRequest {
+            peer_address,
+            has_log,
+            name,
+            site_key_proof,
+        };
         let response = self.enrollment_client.call_any_gateway(|mut client| {
             let request = request.clone();
             async move { client.discover(request).await }
         });
         let response = response.await?;
-        let keys: Vec<[u8; 32]> = response.signers.iter().filter_map(|key| key[..].try_into().ok()).collect();
+        let keys: Vec<[u8; 32]> = response
+            .signers
+            .iter()
+            .filter_map(|key| key[..].try_into().ok())
+            .collect();
         self.group.set_gateway_keys(&keys);
         Ok(parse_discovery(response, self.me))
     }
@@ -249,8 +283,9 @@ impl MembershipTask {
 fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future<Output = ()> {
     let mut previous = uplink.borrow().verified;
     async move {
-        let has_increased =
-            |status: &UplinkStatus| std::mem::replace(&mut previous, status.verified) < status.verified;
+        let has_increased = |status: &UplinkStatus| {
+            std::mem::replace(&mut previous, status.verified) < status.verified
+        };
         if uplink.wait_for(has_increased).await.is_err() {
             std::future::pending().await
         }
@@ -259,8 +294,13 @@ fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future
 
 /// Waits until this host no longer has the address `current` and reaches a gateway from a new address.
 /// Returns the new address.
-async fn wait_for_address_change(address_detector: Option<&AddressDetector>, current: &str) -> String {
-    let Some(address_detector) = address_detector else { return std::future::pending().await };
+async fn wait_for_address_change(
+    address_detector: Option<&AddressDetector>,
+    current: &str,
+) -> String {
+    let Some(address_detector) = address_detector else {
+        return std::future::pending().await;
+    };
     // Accept an address only after seeing it twice in a row. While one interface comes up, another may
     // briefly carry the route.
     let mut candidate = None;
@@ -269,8 +309,14 @@ async fn wait_for_address_change(address_detector: Option<&AddressDetector>, cur
         if is_local_address(current) {
             continue;
         }
-        let detected = address_detector.detect().await.filter(|detected| detected != current);
-        if let Some(detected) = detected.clone().filter(|detected| candidate.as_ref() == Some(detected)) {
+        let detected = address_detector
+            .detect()
+            .await
+            .filter(|detected| detected != current);
+        if let Some(detected) = detected
+            .clone()
+            .filter(|detected| candidate.as_ref() == Some(detected))
+        {
             return detected;
         }
         candidate = detected;
@@ -285,7 +331,11 @@ fn is_local_address(address: &str) -> bool {
 
 /// Resolves once `me` is a member in the group's view. Never resolves if the group stops before.
 pub(crate) async fn wait_until_member(mut view: watch::Receiver<Arc<GroupView>>, me: AgentId) {
-    if view.wait_for(|view| view.state.members.contains_key(&me)).await.is_err() {
+    if view
+        .wait_for(|view| view.state.members.contains_key(&me))
+        .await
+        .is_err()
+    {
         std::future::pending().await
     }
 }
@@ -302,7 +352,10 @@ pub(crate) fn is_member(view: &GroupView) -> bool {
 
 /// Parses a discovery response, skipping this agent and peers with malformed IDs.
 fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
-    let peers = response.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
+    let peers = response
+        .peers
+        .into_iter()
+        .filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
     Discovery {
         bootstrap: response.bootstrap,
         epoch: response.epoch,
@@ -319,12 +372,19 @@ mod tests {
 
     #[test]
     fn only_a_new_tunnel_ends_the_wait_after_a_rejection() {
-        let with_tunnels = |verified| UplinkStatus { verified, ..UplinkStatus::default() };
+        let with_tunnels = |verified| UplinkStatus {
+            verified,
+            ..UplinkStatus::default()
+        };
         let uplink = watch::Sender::new(with_tunnels(2));
         let mut waiting = Box::pin(wait_for_new_tunnel(uplink.subscribe()));
         for (verified, has_ended) in [(2, false), (0, false), (1, true)] {
             uplink.send_replace(with_tunnels(verified));
-            assert_eq!(waiting.as_mut().now_or_never().is_some(), has_ended, "{verified} tunnels");
+            assert_eq!(
+                waiting.as_mut().now_or_never().is_some(),
+                has_ended,
+                "{verified} tunnels"
+            );
         }
         let not_polled_yet = wait_for_new_tunnel(uplink.subscribe());
         uplink.send_replace(with_tunnels(2));
@@ -334,11 +394,24 @@ mod tests {
     #[test]
     fn discovery_skips_self_and_malformed_ids() {
         let me = AgentId::from_random(1);
-        let peer = |id: String| v1::discover_response::Peer { id, address: "10.0.0.2:7400".into() };
+        let peer = |id: String| v1::discover_response::Peer {
+            id,
+            address: "10.0.0.2:7400".into(),
+        };
         let other = AgentId::from_random(2);
-        let peers = vec![peer(me.to_string()), peer("??".into()), peer(other.to_string())];
-        let parsed =
-            parse_discovery(v1::DiscoverResponse { bootstrap: false, peers, ..Default::default() }, me);
+        let peers = vec![
+            peer(me.to_string()),
+            peer("??".into()),
+            peer(other.to_string()),
+        ];
+        let parsed = parse_discovery(
+            v1::DiscoverResponse {
+                bootstrap: false,
+                peers,
+                ..Default::default()
+            },
+            me,
+        );
         assert_eq!(
             parsed,
             Discovery {

@@ -85,13 +85,19 @@ impl PauseRequest {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let opposite = if self == Self::Pause { Self::Resume } else { Self::Pause };
+        let opposite = if self == Self::Pause {
+            Self::Resume
+        } else {
+            Self::Pause
+        };
         remove_if_present(&opposite.path(data_dir))
     }
 
     /// Returns the request that the agent has not completed yet.
     pub fn pending(data_dir: &Path) -> Option<Self> {
-        [Self::Pause, Self::Resume].into_iter().find(|request| request.path(data_dir).exists())
+        [Self::Pause, Self::Resume]
+            .into_iter()
+            .find(|request| request.path(data_dir).exists())
     }
 
     fn path(self, data_dir: &Path) -> PathBuf {
@@ -128,7 +134,10 @@ impl PauseTask {
             loop {
                 let files = self.files_lock.clone().lock_owned().await;
                 let dir = self.data_dir.clone();
-                let request = spawn_blocking(move || PauseRequest::pending(&dir)).await.ok().flatten();
+                let request = spawn_blocking(move || PauseRequest::pending(&dir))
+                    .await
+                    .ok()
+                    .flatten();
                 self.update(request);
                 notice_tx.send_if_modified(|notice| {
                     std::mem::replace(notice, self.state.ledger.notice().clone()) != *notice
@@ -153,8 +162,11 @@ impl PauseTask {
     pub(crate) fn update(&mut self, request: Option<PauseRequest>) {
         let view = current_view(&self.group);
         let site_key = self.config.borrow().secrets.site_key.clone();
-        let derive_key =
-            |nonce: &str| site_key.as_ref().map(|key| key.derive_pause_key(self.group_id, nonce));
+        let derive_key = |nonce: &str| {
+            site_key
+                .as_ref()
+                .map(|key| key.derive_pause_key(self.group_id, nonce))
+        };
         let ledger = &mut self.state.ledger;
         ledger.merge(view.state.pause_notices.values());
         let is_new = std::mem::replace(&mut self.applied, request) != request;
@@ -174,19 +186,32 @@ impl PauseTask {
         let none = PauseNotice::default();
         let has_followed = |id| {
             id == view.me
-                || ledger.notice().is_followed_by(view.state.pause_notices.get(&id).unwrap_or(&none))
+                || ledger
+                    .notice()
+                    .is_followed_by(view.state.pause_notices.get(&id).unwrap_or(&none))
         };
-        let unconfirmed = view.state.members.iter().filter(|(id, _)| !has_followed(**id));
+        let unconfirmed = view
+            .state
+            .members
+            .iter()
+            .filter(|(id, _)| !has_followed(**id));
         self.state.unconfirmed = unconfirmed.map(|(_, member)| member.name.clone()).collect();
 
         let paused_at = ledger.current().map(|pause| pause.agent.clone());
         let detail = paused_at.as_ref().map(|agent| format!("at agent {agent}"));
-        self.conditions.set(ConditionKind::Paused, detail.as_deref());
+        self.conditions
+            .set(ConditionKind::Paused, detail.as_deref());
         let is_paused = paused_at.is_some();
-        if self.is_paused.send_if_modified(|was_paused| std::mem::replace(was_paused, is_paused) != is_paused)
+        if self
+            .is_paused
+            .send_if_modified(|was_paused| std::mem::replace(was_paused, is_paused) != is_paused)
         {
             self.audit_log
-                .record(paused_at.map_or(AuditEntry::Resumed, |at_agent| AuditEntry::Paused { at_agent }));
+                .record(
+                    paused_at.map_or(AuditEntry::Resumed, |at_agent| AuditEntry::Paused {
+                        at_agent,
+                    }),
+                );
         }
     }
 
@@ -202,7 +227,8 @@ impl PauseTask {
             // If storing failed, keep a pause request, so that a restart pauses again. Never keep a resume request,
             // which would end a later pause.
             let done = request.filter(|request| stored.is_ok() || *request == PauseRequest::Resume);
-            done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir))).and(stored)
+            done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir)))
+                .and(stored)
         });
         match storing.await.map_err(io::Error::from).flatten() {
             Ok(()) => {
@@ -210,7 +236,11 @@ impl PauseTask {
                 self.applied = None;
             }
             Err(error) => {
-                warren_net::sampled!(warn, error = error_chain(&error), "failed to store the pause, retrying")
+                warren_net::sampled!(
+                    warn,
+                    error = error_chain(&error),
+                    "failed to store the pause, retrying"
+                )
             }
         }
     }
@@ -222,10 +252,18 @@ async fn publish_whenever_needed(group: Group, mut notices: watch::Receiver<Paus
     loop {
         let notice = notices.borrow_and_update().clone();
         let view = views.borrow_and_update().clone();
-        if view.quorum && view.state.members.contains_key(&view.me) && !is_published(&view, &notice) {
-            let command = GroupCommand::Pause { member: view.me, notice };
-            if !matches!(group.propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT).await, Ok(Ok(_)))
-            {
+        if view.quorum && view.state.members.contains_key(&view.me) && !is_published(&view, &notice)
+        {
+            let command = GroupCommand::Pause {
+                member: view.me,
+                notice,
+            };
+            if !matches!(
+                group
+                    .propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT)
+                    .await,
+                Ok(Ok(_))
+            ) {
                 tracing::warn!("failed to tell the group about a pause or its end, retrying");
             }
             sleep(REQUEST_POLL_INTERVAL).await;
@@ -241,7 +279,10 @@ async fn publish_whenever_needed(group: Group, mut notices: watch::Receiver<Paus
 }
 
 fn is_published(view: &GroupView, notice: &PauseNotice) -> bool {
-    view.state.pause_notices.get(&view.me).map_or(notice.is_empty(), |published| published == notice)
+    view.state
+        .pause_notices
+        .get(&view.me)
+        .map_or(notice.is_empty(), |published| published == notice)
 }
 
 fn random_text() -> String {

@@ -39,7 +39,10 @@ impl RecoverError {
     /// Returns whether a precondition is unmet (the agent is running, or has no Raft log), as opposed to an
     /// operation having failed.
     pub const fn is_precondition_failure(&self) -> bool {
-        matches!(self, Self::Log(OpenLogError::InUse { .. } | OpenLogError::NoLog { .. }))
+        matches!(
+            self,
+            Self::Log(OpenLogError::InUse { .. } | OpenLogError::NoLog { .. })
+        )
     }
 }
 
@@ -57,11 +60,15 @@ impl StoppedAgent {
     ///
     /// Fails if the agent is not enrolled or is running, or if its identity or Raft log cannot be read.
     pub fn open(data_dir: &Path) -> Result<Self, RecoverError> {
-        let not_enrolled = || RecoverError::NotEnrolled { path: data_dir.to_owned() };
+        let not_enrolled = || RecoverError::NotEnrolled {
+            path: data_dir.to_owned(),
+        };
         if !data_dir.is_dir() {
             return Err(not_enrolled());
         }
-        let identity = DataDir::open(data_dir)?.load_identity(None)?.ok_or_else(not_enrolled)?;
+        let identity = DataDir::open(data_dir)?
+            .load_identity(None)?
+            .ok_or_else(not_enrolled)?;
         let survivor = Survivor::open(data_dir, identity.ids.group, identity.ids.agent)?;
         Ok(Self { identity, survivor })
     }

@@ -23,13 +23,20 @@ pub(crate) fn exchange(path: &Path, received: &[Bytes]) -> Vec<Bytes> {
     let _guard = FILE_LOCK.lock();
     let text = fs::read_to_string(path).unwrap_or_default();
     let stored: BTreeSet<&str> = text.lines().collect();
-    let received = received.iter().take(MAX_PER_MESSAGE).filter(|proof| proof.len() <= MAX_PROOF_BYTES);
+    let received = received
+        .iter()
+        .take(MAX_PER_MESSAGE)
+        .filter(|proof| proof.len() <= MAX_PROOF_BYTES);
     let received: Vec<String> = received.map(|proof| STANDARD.encode(proof)).collect();
     let known: BTreeSet<&str> = received.iter().map(String::as_str).collect();
     let others: Vec<&str> = text.lines().filter(|line| !known.contains(line)).collect();
     if !known.is_subset(&stored) {
-        let lines: Vec<&str> =
-            received.iter().map(String::as_str).chain(others.iter().copied()).take(MAX_STORED).collect();
+        let lines: Vec<&str> = received
+            .iter()
+            .map(String::as_str)
+            .chain(others.iter().copied())
+            .take(MAX_STORED)
+            .collect();
         if let Err(error) = owner_only_file::write_private(path, lines.join("\n").as_bytes()) {
             tracing::warn!(%error, "failed to save the proofs of revocation");
         }

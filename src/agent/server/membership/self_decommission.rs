@@ -96,7 +96,11 @@ impl Decommission {
             return tracing::warn!(agent = %self.agent_id, "not leaving the group, because another host is using this identity; uninstall this copy without leaving, and delete its data directory");
         }
         let is_member = !is_revoked && self.group.has_log();
-        let outcome = if is_member { self.leave_group().await } else { LeaveOutcome::Removed };
+        let outcome = if is_member {
+            self.leave_group().await
+        } else {
+            LeaveOutcome::Removed
+        };
         match outcome {
             LeaveOutcome::Removed => {
                 self.mark_left_group();
@@ -129,7 +133,9 @@ impl Decommission {
     async fn is_copy(&self) -> bool {
         let request = self
             .enrollment_client
-            .call_any_gateway(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+            .call_any_gateway(
+                |mut client| async move { client.confirm(v1::ConfirmRequest {}).await },
+            );
         let result = timeout(COPY_CHECK_TIMEOUT, request).await;
         matches!(result, Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "identity_cloned")
     }
@@ -163,7 +169,10 @@ impl Decommission {
         let deadline = Instant::now() + LEAVE_GROUP_TIMEOUT;
         loop {
             let (outcome, error) = match self.group.leave(LEAVE_REQUEST_TIMEOUT).await {
-                Ok(Ok(_) | Err(ProposalRejection::UnknownMember(_) | ProposalRejection::Departed(_))) => {
+                Ok(
+                    Ok(_)
+                    | Err(ProposalRejection::UnknownMember(_) | ProposalRejection::Departed(_)),
+                ) => {
                     return LeaveOutcome::Removed;
                 }
                 Ok(Err(rejection)) => (LeaveOutcome::Refused, rejection.to_string()),

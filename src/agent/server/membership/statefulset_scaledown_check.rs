@@ -68,13 +68,20 @@ struct DesiredPods {
 /// Returns whether a scale-down removed the pod with this `ordinal`. Returns `false` if the StatefulSet was
 /// scaled to zero or is being deleted, because its pods may return and need their group to still exist.
 const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
-    let DesiredPods { replicas, start_ordinal, is_deleting, .. } = desired;
+    let DesiredPods {
+        replicas,
+        start_ordinal,
+        is_deleting,
+        ..
+    } = desired;
     let is_in_range = ordinal >= start_ordinal && ordinal - start_ordinal < replicas;
     !is_deleting && replicas > 0 && !is_in_range
 }
 
 /// Asks the API server whether a scale-down has removed this agent's pod.
-pub(crate) async fn is_pod_scaled_down(config: &KubernetesConfig) -> Result<bool, KubernetesApiError> {
+pub(crate) async fn is_pod_scaled_down(
+    config: &KubernetesConfig,
+) -> Result<bool, KubernetesApiError> {
     let desired = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config))
         .await
         .map_err(|_| KubernetesApiError::Timeout)??;
@@ -91,9 +98,14 @@ pub(crate) async fn wait_until_drain_blocks_service(
     loop {
         sleep(POLL_INTERVAL).await;
         // The scale-down check has reported any error. Without an answer, the drain takes its full time.
-        let Ok(Ok(desired)) = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config)).await else { continue };
+        let Ok(Ok(desired)) = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config)).await else {
+            continue;
+        };
         let view = view();
-        let peers = view.reachable_peers.iter().filter_map(|id| view.state.members.get(id));
+        let peers = view
+            .reachable_peers
+            .iter()
+            .filter_map(|id| view.state.members.get(id));
         if is_drain_blocking(&config.pod, desired, peers.map(|peer| peer.name.as_str())) {
             return;
         }
@@ -110,7 +122,10 @@ fn is_drain_blocking<'a>(
         !desired.is_deleting && desired.replicas > 0 && !is_ordinal_removed(pod.ordinal, desired);
     will_be_replaced
         && desired.has_no_ready_pod
-        && peers.all(|name| name.rsplit_once('-').is_some_and(|(set, _)| set == pod.stateful_set))
+        && peers.all(|name| {
+            name.rsplit_once('-')
+                .is_some_and(|(set, _)| set == pod.stateful_set)
+        })
 }
 
 async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
@@ -120,13 +135,20 @@ async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, Ku
     let api = &config.api_server;
     let pod = &config.pod;
     let tls = tls::agent_client_config(TrustStore::from_pem(&roots)?, None, &["http/1.1"])?;
-    let url =
-        format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.stateful_set);
+    let url = format!(
+        "https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}",
+        pod.namespace, pod.stateful_set
+    );
     let request = Request::get(url)
         .header(ACCEPT, "application/json")
         .header(AUTHORIZATION, format!("Bearer {}", token.trim()));
-    let response =
-        http_client::send(request, Vec::new(), ServerTrust::Custom(tls), ProxySelection::Direct).await?;
+    let response = http_client::send(
+        request,
+        Vec::new(),
+        ServerTrust::Custom(tls),
+        ProxySelection::Direct,
+    )
+    .await?;
     if response.status() != StatusCode::OK {
         return Err(KubernetesApiError::Status(response.status()));
     }
@@ -138,7 +160,9 @@ async fn read_service_account_file(
     name: &str,
 ) -> Result<String, KubernetesApiError> {
     let path = config.service_account_dir.join(name);
-    fs::read_to_string(&path).await.map_err(|source| KubernetesApiError::ServiceAccount { path, source })
+    fs::read_to_string(&path)
+        .await
+        .map_err(|source| KubernetesApiError::ServiceAccount { path, source })
 }
 
 fn parse_stateful_set(body: &[u8]) -> Result<DesiredPods, KubernetesApiError> {

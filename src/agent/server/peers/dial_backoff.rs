@@ -30,7 +30,12 @@ struct PeerDialState {
 
 impl PeerBackoffs {
     /// Returns the error of the last attempt if it is too early for another one.
-    pub(super) fn recent_failure(&self, member: AgentId, address: &str, now: Instant) -> Option<String> {
+    pub(super) fn recent_failure(
+        &self,
+        member: AgentId,
+        address: &str,
+        now: Instant,
+    ) -> Option<String> {
         let state = self.0.get(&member)?;
         let may_dial = state.verified_address.as_deref() == Some(address)
             || state.next_dial_at.is_none_or(|next| next <= now);
@@ -46,7 +51,13 @@ impl PeerBackoffs {
         state.backoff.record_uptime(Duration::ZERO);
     }
 
-    pub(super) fn record_failure(&mut self, member: AgentId, address: &str, error: &str, now: Instant) {
+    pub(super) fn record_failure(
+        &mut self,
+        member: AgentId,
+        address: &str,
+        error: &str,
+        now: Instant,
+    ) {
         let state = self.peer_state(member);
         // This address is dialed on demand, so its failures would postpone a new address indefinitely.
         if state.verified_address.as_deref() == Some(address) {
@@ -131,6 +142,9 @@ mod tests {
         let mut backoffs = PeerBackoffs::default();
         let member = AgentId::from_random(1);
         let mut should_log = |address| backoffs.record_denial_if_new(member, address);
-        assert_eq!([should_log("a:1"), should_log("a:1"), should_log("b:1")], [true, false, true]);
+        assert_eq!(
+            [should_log("a:1"), should_log("a:1"), should_log("b:1")],
+            [true, false, true]
+        );
     }
 }

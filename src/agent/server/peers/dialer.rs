@@ -23,7 +23,9 @@ use warren_core::{
     net::destination::{EgressDenial, Target},
 };
 use warren_group::{PeerCaller, PeerChannel, PeerDialer};
-use warren_identity::{PeerIdentity, SwappableKey, TlsError, TrustStore, ca::agent_server_name, tls};
+use warren_identity::{
+    PeerIdentity, SwappableKey, TlsError, TrustStore, ca::agent_server_name, tls,
+};
 use warren_net::dial::connect_first;
 
 use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths};
@@ -72,15 +74,28 @@ impl TlsPeerDialer {
     ) -> Result<Self, TlsError> {
         let certificate = identity.certificate.clone();
         let roots = identity.peer_cas.clone();
-        let own_address = own_address.parse::<Target>().ok().filter(|_| own_address != RELAY_ONLY_ADDRESS);
+        let own_address = own_address
+            .parse::<Target>()
+            .ok()
+            .filter(|_| own_address != RELAY_ONLY_ADDRESS);
         let inner = Arc::new(TlsPeerDialerInner {
-            tls: tls::peer_client_config(certificate.clone(), roots.clone(), identity.ids.group, ALPN)?,
+            tls: tls::peer_client_config(
+                certificate.clone(),
+                roots.clone(),
+                identity.ids.group,
+                ALPN,
+            )?,
             egress,
             port: own_address.map_or(DEFAULT_PEER_PORT, |own| own.port()),
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             backoffs: Mutex::default(),
         });
-        Ok(Self { inner, paths: PeerPaths::default(), certificate, roots })
+        Ok(Self {
+            inner,
+            paths: PeerPaths::default(),
+            certificate,
+            roots,
+        })
     }
 
     /// Falls back to the relay of `paths` when a peer cannot be reached directly.
@@ -102,12 +117,18 @@ impl PeerDialer for TlsPeerDialer {
             .connect_with_connector_lazy(service_fn(move |_| {
                 let inner = inner.clone();
                 let address = address.clone();
-                async move { inner.connect_with_backoff(peer, &address).await.map(TokioIo::new) }
+                async move {
+                    inner
+                        .connect_with_backoff(peer, &address)
+                        .await
+                        .map(TokioIo::new)
+                }
             }))
     }
 
     fn with_fallback(&self, peer: AgentId, address: &str, direct: PeerChannel) -> PeerChannel {
-        self.paths.with_fallback(peer, address, direct, &self.inner.tls)
+        self.paths
+            .with_fallback(peer, address, direct, &self.inner.tls)
     }
 
     fn relay_delay(&self, peer: AgentId) -> Duration {
@@ -119,21 +140,35 @@ impl PeerDialer for TlsPeerDialer {
     }
 
     fn verify_certificate(&self, der: &[u8]) -> Option<PeerCaller> {
-        let PeerIdentity { group, agent, .. } = PeerIdentity::from_leaf(der, SystemTime::now()).ok()?;
-        self.roots.has_issued(der).then_some(PeerCaller { group, agent })
+        let PeerIdentity { group, agent, .. } =
+            PeerIdentity::from_leaf(der, SystemTime::now()).ok()?;
+        self.roots
+            .has_issued(der)
+            .then_some(PeerCaller { group, agent })
     }
 }
 
 impl TlsPeerDialerInner {
-    async fn connect_with_backoff(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
+    async fn connect_with_backoff(
+        &self,
+        peer: AgentId,
+        address: &str,
+    ) -> io::Result<TlsStream<TcpStream>> {
         if address == RELAY_ONLY_ADDRESS {
             return Err(io::Error::other(format!("agent {peer} has no peer port")));
         }
-        if let Some(error) = self.backoffs.lock().recent_failure(peer, address, Instant::now()) {
+        if let Some(error) = self
+            .backoffs
+            .lock()
+            .recent_failure(peer, address, Instant::now())
+        {
             return Err(io::Error::other(error));
         }
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
-        let connected = timeout(CONNECT_TIMEOUT, self.dial(peer, address)).await.map_err(timed_out).flatten();
+        let connected = timeout(CONNECT_TIMEOUT, self.dial(peer, address))
+            .await
+            .map_err(timed_out)
+            .flatten();
         match connected {
             Ok(stream) => {
                 self.backoffs.lock().record_success(peer, address);
@@ -141,7 +176,9 @@ impl TlsPeerDialerInner {
             }
             Err(error) => {
                 let message = format!("failed to connect to {address}: {error}");
-                self.backoffs.lock().record_failure(peer, address, &message, Instant::now());
+                self.backoffs
+                    .lock()
+                    .record_failure(peer, address, &message, Instant::now());
                 // Exit detection needs the kind.
                 Err(io::Error::new(error.kind(), message))
             }
@@ -152,7 +189,8 @@ impl TlsPeerDialerInner {
         let target = address.parse::<Target>().map_err(io::Error::other)?;
         // Resolve on every dial, because peer addresses change.
         let allowed = self.allowed_addresses(&target).await?;
-        let allowed = allowed.map_err(|denial| self.report_egress_denial(peer, address, &denial))?;
+        let allowed =
+            allowed.map_err(|denial| self.report_egress_denial(peer, address, &denial))?;
         let socket = connect_first(allowed).await?;
         socket.set_nodelay(true)?;
         TlsConnector::from(self.tls.clone())
@@ -163,7 +201,10 @@ impl TlsPeerDialerInner {
 
     /// Resolves `target` and returns the addresses that the egress policy allows for peers. If the policy
     /// denies all of them, the inner error says why it denied the first.
-    async fn allowed_addresses(&self, target: &Target) -> io::Result<Result<Vec<SocketAddr>, EgressDenial>> {
+    async fn allowed_addresses(
+        &self,
+        target: &Target,
+    ) -> io::Result<Result<Vec<SocketAddr>, EgressDenial>> {
         let mut addresses = self.resolver.resolve(target.host()).await?;
         addresses.truncate(MAX_ADDRESSES);
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
@@ -182,9 +223,16 @@ impl TlsPeerDialerInner {
         })
     }
 
-    fn report_egress_denial(&self, peer: AgentId, address: &str, denial: &EgressDenial) -> io::Error {
+    fn report_egress_denial(
+        &self,
+        peer: AgentId,
+        address: &str,
+        denial: &EgressDenial,
+    ) -> io::Error {
         let rule = match denial {
-            EgressDenial::Denied(pattern) | EgressDenial::MetadataEndpoint(pattern) => pattern.to_string(),
+            EgressDenial::Denied(pattern) | EgressDenial::MetadataEndpoint(pattern) => {
+                pattern.to_string()
+            }
             EgressDenial::NotListed => "no matching allow rule".to_owned(),
         };
         if self.backoffs.lock().record_denial_if_new(peer, address) {

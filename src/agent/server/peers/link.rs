@@ -103,7 +103,8 @@ struct AppendTimer<'a> {
 
 impl Drop for AppendTimer<'_> {
     fn drop(&mut self) {
-        self.link.update_selector(|selector| selector.record_relay_wait(self.start.elapsed()));
+        self.link
+            .update_selector(|selector| selector.record_relay_wait(self.start.elapsed()));
     }
 }
 
@@ -119,7 +120,13 @@ impl PeerLink {
         };
         let address = address.to_owned();
         let relay = watch::Sender::new(None);
-        Self { peer, address, state: Mutex::new(state), relay, changed: Notify::new() }
+        Self {
+            peer,
+            address,
+            state: Mutex::new(state),
+            relay,
+            changed: Notify::new(),
+        }
     }
 
     /// Returns a channel that prefers `direct`, and keeps this link from closing.
@@ -213,7 +220,9 @@ impl PeerLink {
         let status = match direct.send(request).await {
             Ok(response) => {
                 let rtt = is_hedgeable.then(|| started.elapsed());
-                self.update_selector(|selector| selector.record_direct_response(rtt, Instant::now()));
+                self.update_selector(|selector| {
+                    selector.record_direct_response(rtt, Instant::now())
+                });
                 return Ok(response);
             }
             Err(status) => status,
@@ -233,25 +242,38 @@ impl PeerLink {
         }))
     }
 
-    async fn send_when_relay_is_up(self: Arc<Self>, request: Request<Body>) -> Option<Response<Body>> {
+    async fn send_when_relay_is_up(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> Option<Response<Body>> {
         let mut relay = self.relay.subscribe();
         let connected = async { relay.wait_for(Option::is_some).await.is_ok() };
         timeout(HEDGE_CONNECT_TIMEOUT, connected).await.ok()?;
-        timeout(HEDGE_RESPONSE_TIMEOUT, self.send_relayed(request)).await.ok()?.ok()
+        timeout(HEDGE_RESPONSE_TIMEOUT, self.send_relayed(request))
+            .await
+            .ok()?
+            .ok()
     }
 
     async fn send_relayed(&self, mut request: Request<Body>) -> PeerResult {
-        let failed = |cause: &str| Status::unavailable(format!("relay to {} failed: {cause}", self.peer));
+        let failed =
+            |cause: &str| Status::unavailable(format!("relay to {} failed: {cause}", self.peer));
         let connection = self.relay.borrow().clone();
         let mut connection = connection.ok_or_else(|| failed("not connected"))?;
         let ping_start = (request.uri().path() == PING_METHOD).then(Instant::now);
-        let _timer = (request.uri().path() == APPEND_METHOD)
-            .then(|| AppendTimer { link: self, start: Instant::now() });
+        let _timer = (request.uri().path() == APPEND_METHOD).then(|| AppendTimer {
+            link: self,
+            start: Instant::now(),
+        });
         // HTTP/2 requires a scheme and an authority, which a gRPC client leaves to its channel.
         let uri = format!("http://peer.warren.internal{}", request.uri().path());
-        *request.uri_mut() = uri.parse::<Uri>().map_err(|_| failed("invalid method name"))?;
-        let response =
-            connection.send_request(request).await.map_err(|error| failed(&error_chain(&error)))?;
+        *request.uri_mut() = uri
+            .parse::<Uri>()
+            .map_err(|_| failed("invalid method name"))?;
+        let response = connection
+            .send_request(request)
+            .await
+            .map_err(|error| failed(&error_chain(&error)))?;
         let rtt = ping_start.map(|start| start.elapsed());
         self.update_selector(|selector| selector.record_relay_response(rtt));
         Ok(response.map(Body::new))
@@ -293,8 +315,12 @@ impl PeerLink {
                 changed.await;
                 continue;
             }
-            let timed_out =
-                |_| io::Error::new(io::ErrorKind::TimedOut, "no response from a gateway or the peer");
+            let timed_out = |_| {
+                io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "no response from a gateway or the peer",
+                )
+            };
             let connected = timeout(RELAY_CONNECT_TIMEOUT, self.connect_relay(endpoint, tls)).await;
             match connected.map_err(timed_out).flatten() {
                 Ok(connection) => {
@@ -331,8 +357,10 @@ impl PeerLink {
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let (sender, connection) =
-            builder.handshake::<_, Body>(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (sender, connection) = builder
+            .handshake::<_, Body>(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         self.relay.send_replace(Some(sender));
         let mut state = self.state.lock();
         state.selector.record_relay_up(rtt);
@@ -392,7 +420,9 @@ impl PeerLink {
         let address = self.address.as_str();
         let mut state = self.state.lock();
         let before = state.selector.active_path();
-        state.selector.record_probe(error.is_none().then(|| started.elapsed()), Instant::now());
+        state
+            .selector
+            .record_probe(error.is_none().then(|| started.elapsed()), Instant::now());
         if let Some(error) = error {
             state.direct_error = error;
         }

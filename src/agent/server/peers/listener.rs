@@ -94,9 +94,19 @@ impl PeerListener {
         identity: &AgentIdentity,
     ) -> Result<Self, TlsError> {
         let group_id = identity.ids.group;
-        let tls =
-            tls::peer_server_config(identity.certificate.clone(), identity.peer_cas.clone(), group_id, ALPN)?;
-        Ok(Self { socket, relayed, tls, group_id, limiter: KeyedLimiter::default() })
+        let tls = tls::peer_server_config(
+            identity.certificate.clone(),
+            identity.peer_cas.clone(),
+            group_id,
+            ALPN,
+        )?;
+        Ok(Self {
+            socket,
+            relayed,
+            tls,
+            group_id,
+            limiter: KeyedLimiter::default(),
+        })
     }
 
     /// Serves until `stop` is canceled, then aborts all connections. The port stays open for another call.
@@ -124,13 +134,25 @@ impl PeerListener {
         self.relayed = relayed;
     }
 
-    async fn accept_direct(&self, ready: &mpsc::Sender<io::Result<PeerStream>>, stop: &CancellationToken) {
-        let Some(listener) = &self.socket else { return std::future::pending().await };
+    async fn accept_direct(
+        &self,
+        ready: &mpsc::Sender<io::Result<PeerStream>>,
+        stop: &CancellationToken,
+    ) {
+        let Some(listener) = &self.socket else {
+            return std::future::pending().await;
+        };
         let handshakes = Pool::for_sockets(MAX_HANDSHAKES);
         loop {
             let (socket, from) = accept_with_retry(|| listener.accept()).await;
             handshakes.wait_for_evicted_to_close().await;
-            self.spawn_handshake(Either::Left(socket), from, handshakes.admit(from.ip()), ready, stop);
+            self.spawn_handshake(
+                Either::Left(socket),
+                from,
+                handshakes.admit(from.ip()),
+                ready,
+                stop,
+            );
         }
     }
 
@@ -175,7 +197,9 @@ impl PeerListener {
                 Ok(Err(error)) if listen::is_disconnect(&error) => {
                     tracing::debug!(remote_addr = %from, "client disconnected during the TLS handshake");
                 }
-                Ok(Err(error)) => record_rejection(tls::failure_reason(&error), from, &error_chain(&error)),
+                Ok(Err(error)) => {
+                    record_rejection(tls::failure_reason(&error), from, &error_chain(&error))
+                }
                 Err(_) => record_rejection("timeout", from, "TLS handshake timed out"),
             }
         });
@@ -196,11 +220,19 @@ async fn authenticate_peer(
     let chain = stream.get_ref().1.peer_certificates();
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
     peer.expect_group(group).map_err(io::Error::other)?;
-    let caller = PeerCaller { group: peer.group, agent: peer.agent };
+    let caller = PeerCaller {
+        group: peer.group,
+        agent: peer.agent,
+    };
     let permit = limiter.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
-    let _permit =
-        permit.map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
-    Ok(PeerStream { stream, caller, _permit, stopped: Box::pin(stop.cancelled_owned()) })
+    let _permit = permit
+        .map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
+    Ok(PeerStream {
+        stream,
+        caller,
+        _permit,
+        stopped: Box::pin(stop.cancelled_owned()),
+    })
 }
 
 fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
@@ -239,7 +271,11 @@ impl AsyncRead for PeerStream {
 }
 
 impl AsyncWrite for PeerStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 

@@ -61,7 +61,11 @@ pub(super) struct PathSelector {
 impl PathSelector {
     /// Returns the path that the next request takes.
     pub(super) fn active_path(&self) -> PeerPath {
-        if self.is_relay_up { self.path } else { PeerPath::Direct }
+        if self.is_relay_up {
+            self.path
+        } else {
+            PeerPath::Direct
+        }
     }
 
     /// Returns whether the relay should be connected.
@@ -96,7 +100,9 @@ impl PathSelector {
 
     /// Returns how long to wait before probing the direct path, or `None` if no probe is needed.
     pub(super) fn time_until_probe(&self, now: Instant) -> Option<Duration> {
-        let wait = self.next_probe_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
+        let wait = self
+            .next_probe_at
+            .map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
         (self.is_relay_up && self.is_direct_in_doubt()).then_some(wait)
     }
 
@@ -107,7 +113,9 @@ impl PathSelector {
 
     /// Records a direct response. `rtt` is given if the request was of a kind that may be hedged.
     pub(super) fn record_direct_response(&mut self, rtt: Option<Duration>, now: Instant) {
-        self.direct_rtt = rtt.map_or(self.direct_rtt, |sample| track_peak(self.direct_rtt, sample));
+        self.direct_rtt = rtt.map_or(self.direct_rtt, |sample| {
+            track_peak(self.direct_rtt, sample)
+        });
         if self.active_path() == PeerPath::Direct {
             self.use_direct(now);
         }
@@ -115,13 +123,29 @@ impl PathSelector {
 
     /// Records a probe of the direct path: its round-trip time, or `None` if it failed.
     pub(super) fn record_probe(&mut self, rtt: Option<Duration>, now: Instant) {
-        self.next_probe_at = Some(now + if rtt.is_some() { PROBE_INTERVAL } else { FAILED_PROBE_INTERVAL });
-        self.direct_rtt = rtt.map_or(self.direct_rtt, |sample| track_peak(self.direct_rtt, sample));
-        self.passed_probes = if rtt.is_some() { self.passed_probes.saturating_add(1) } else { 0 };
+        self.next_probe_at = Some(
+            now + if rtt.is_some() {
+                PROBE_INTERVAL
+            } else {
+                FAILED_PROBE_INTERVAL
+            },
+        );
+        self.direct_rtt = rtt.map_or(self.direct_rtt, |sample| {
+            track_peak(self.direct_rtt, sample)
+        });
+        self.passed_probes = if rtt.is_some() {
+            self.passed_probes.saturating_add(1)
+        } else {
+            0
+        };
         match (self.path, rtt) {
             (PeerPath::Direct, None) if self.is_suspect && self.is_relay_up => {
                 let is_flap = self.returned_at.is_some_and(|at| now < at + FLAP_WINDOW);
-                self.flaps = if is_flap { (self.flaps + 1).min(MAX_COUNTED_FLAPS) } else { 0 };
+                self.flaps = if is_flap {
+                    (self.flaps + 1).min(MAX_COUNTED_FLAPS)
+                } else {
+                    0
+                };
                 self.path = PeerPath::Relay;
             }
             (PeerPath::Direct, Some(_)) => self.use_direct(now),
@@ -208,7 +232,11 @@ mod tests {
                 'r' => selector.record_relay_response(Some(RTT)),
                 _ => selector.record_relay_down(),
             }
-            paths.push(if selector.active_path() == PeerPath::Direct { 'D' } else { 'R' });
+            paths.push(if selector.active_path() == PeerPath::Direct {
+                'D'
+            } else {
+                'R'
+            });
         }
         (selector, paths, now)
     }
@@ -223,7 +251,11 @@ mod tests {
             ("su-d", "DDRR", "a late response does not end the fallback"),
             ("su-xdu", "DDRDDD", "any working path beats none"),
             ("su-xu", "DDRDR", "the fallback outlasts a reconnect"),
-            ("su-+++s-++++++", "DDRRRDDRRRRRRD", "a flap doubles the probes"),
+            (
+                "su-+++s-++++++",
+                "DDRRRDDRRRRRRD",
+                "a flap doubles the probes",
+            ),
         ];
         for (script, expected, case) in table {
             assert_eq!(run_script(script).1, expected, "{case}");
@@ -232,16 +264,34 @@ mod tests {
 
     #[test]
     fn refusal_means_exit_only_while_the_port_is_known_to_work() {
-        let table = [("", false), ("ds", true), ("su-r", false), ("dsu-r", false), ("dsu-rx", false)];
-        for (script, expected) in table.into_iter().chain([("dsur+", true), ("dsu-r+++", true)]) {
-            assert_eq!(run_script(script).0.is_refusal_an_exit(), expected, "{script}");
+        let table = [
+            ("", false),
+            ("ds", true),
+            ("su-r", false),
+            ("dsu-r", false),
+            ("dsu-rx", false),
+        ];
+        for (script, expected) in table
+            .into_iter()
+            .chain([("dsur+", true), ("dsu-r+++", true)])
+        {
+            assert_eq!(
+                run_script(script).0.is_refusal_an_exit(),
+                expected,
+                "{script}"
+            );
         }
     }
 
     #[test]
     fn timeouts_grow_only_while_the_relay_is_in_use() {
         let relayed = RTT * 2 + RELAY_JITTER;
-        let table = [("ds", Duration::ZERO), ("dsu", relayed), ("dsu-x", relayed), ("dsud", Duration::ZERO)];
+        let table = [
+            ("ds", Duration::ZERO),
+            ("dsu", relayed),
+            ("dsu-x", relayed),
+            ("dsud", Duration::ZERO),
+        ];
         for (script, expected) in table {
             assert_eq!(run_script(script).0.relay_delay(), expected, "{script}");
         }

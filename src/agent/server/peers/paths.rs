@@ -35,7 +35,10 @@ pub(crate) struct PeerPaths {
 impl PeerPaths {
     /// `endpoint` is `None` if the relay is turned off.
     pub(crate) fn new(endpoint: Option<RelayEndpoint>) -> Self {
-        Self { endpoint, links: Arc::default() }
+        Self {
+            endpoint,
+            links: Arc::default(),
+        }
     }
 
     /// Returns a channel that prefers `direct` and falls back to the relay.
@@ -46,7 +49,9 @@ impl PeerPaths {
         direct: PeerChannel,
         tls: &Arc<ClientConfig>,
     ) -> PeerChannel {
-        let Some(endpoint) = &self.endpoint else { return direct };
+        let Some(endpoint) = &self.endpoint else {
+            return direct;
+        };
         let key = (peer, address.to_owned());
         let mut links = self.links.lock();
         if let Some(link) = links.get(&key) {
@@ -70,14 +75,23 @@ impl PeerPaths {
 
     pub(super) fn relay_delay(&self, peer: AgentId) -> Duration {
         let links = self.links.lock();
-        let to_peer = links.range((peer, String::new())..).take_while(|((id, _), _)| *id == peer);
-        to_peer.map(|(_, link)| link.relay_delay()).max().unwrap_or_default()
+        let to_peer = links
+            .range((peer, String::new())..)
+            .take_while(|((id, _), _)| *id == peer);
+        to_peer
+            .map(|(_, link)| link.relay_delay())
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the peers whose traffic goes through the relay.
     pub(crate) fn relayed_peers(&self) -> BTreeSet<AgentId> {
         let links = self.links.lock();
-        links.iter().filter(|(_, link)| link.status().is_relayed).map(|((peer, _), _)| *peer).collect()
+        links
+            .iter()
+            .filter(|(_, link)| link.status().is_relayed)
+            .map(|((peer, _), _)| *peer)
+            .collect()
     }
 
     /// Keeps the conditions and gauges current until `stop` is canceled.
@@ -91,7 +105,11 @@ impl PeerPaths {
         loop {
             let current = view.borrow().clone();
             self.publish(&current, &conditions);
-            if stop.run_until_cancelled(sleep(REPORT_INTERVAL)).await.is_none() {
+            if stop
+                .run_until_cancelled(sleep(REPORT_INTERVAL))
+                .await
+                .is_none()
+            {
                 return;
             }
         }
@@ -103,16 +121,26 @@ impl PeerPaths {
         for ((peer, _), link) in self.links.lock().iter() {
             let status = link.status();
             if let Some(member) = view.state.members.get(peer).filter(|_| status.is_relayed) {
-                relayed.insert(*peer, format!("to {} ({})", member.name, status.direct_error));
+                relayed.insert(
+                    *peer,
+                    format!("to {} ({})", member.name, status.direct_error),
+                );
             } else if status.needs_approval && !view.state.members.contains_key(&view.me) {
                 unapproved = Some(status.direct_error);
             }
         }
-        let direct = view.reachable_peers.iter().filter(|peer| !relayed.contains_key(*peer)).count();
+        let direct = view
+            .reachable_peers
+            .iter()
+            .filter(|peer| !relayed.contains_key(*peer))
+            .count();
         ::metrics::gauge!(metrics::PEERS, "path" => "direct").set(direct as f64);
         ::metrics::gauge!(metrics::PEERS, "path" => "relay").set(relayed.len() as f64);
         let detail = relayed.into_values().collect::<Vec<_>>().join(", ");
-        conditions.set(ConditionKind::PeerRelayed, (!detail.is_empty()).then_some(detail.as_str()));
+        conditions.set(
+            ConditionKind::PeerRelayed,
+            (!detail.is_empty()).then_some(detail.as_str()),
+        );
         conditions.set(ConditionKind::RelayApprovalRequired, unapproved.as_deref());
     }
 }

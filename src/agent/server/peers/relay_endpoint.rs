@@ -5,7 +5,9 @@ use std::{collections::VecDeque, io, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use warren_core::id::AgentId;
-use warren_tunnel::{IncomingSession, Liveness, OpenResult, SessionStream, TunnelHandle, peer_relay};
+use warren_tunnel::{
+    IncomingSession, Liveness, OpenResult, SessionStream, TunnelHandle, peer_relay,
+};
 
 /// Maximum number of unused offers. A gateway keeps one on each tunnel.
 const MAX_OFFERS: usize = 32;
@@ -25,7 +27,14 @@ impl RelayEndpoint {
     /// Also returns the streams that peers open, which are not authenticated yet.
     pub(crate) fn new() -> (Self, mpsc::Receiver<SessionStream>) {
         let (inbound, streams) = mpsc::channel(INBOUND_QUEUE_LEN);
-        (Self { offers: Arc::default(), offered: Arc::default(), inbound }, streams)
+        (
+            Self {
+                offers: Arc::default(),
+                offered: Arc::default(),
+                inbound,
+            },
+            streams,
+        )
     }
 
     /// Accepts a relay session that a gateway has opened on `tunnel`.

@@ -27,11 +27,30 @@ async fn members_replicate_over_mutual_tls() {
     let second = site.start_member(2, 1).await;
     first.group.bootstrap().await.unwrap();
     wait_until_member(first.group.watch_view(), first.id).await;
-    second.group.join(&[(first.id, first.address.clone())], TEST_TIMEOUT).await.unwrap();
-    timeout(TEST_TIMEOUT, wait_until_member(second.group.watch_view(), second.id)).await.unwrap();
-    assert_eq!(second.put_tcp_resource("db", "db.corp:5432").await, 1, "a follower forwards to the leader");
+    second
+        .group
+        .join(&[(first.id, first.address.clone())], TEST_TIMEOUT)
+        .await
+        .unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        wait_until_member(second.group.watch_view(), second.id),
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        second.put_tcp_resource("db", "db.corp:5432").await,
+        1,
+        "a follower forwards to the leader"
+    );
     let mut views = first.group.watch_view();
-    timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 1)).await.unwrap().unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        views.wait_for(|view| view.state.revision == 1),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     assert_eq!(current_view(&first.group).state.members.len(), 2);
     second.shutdown().await;
     first.shutdown().await;
@@ -46,10 +65,13 @@ async fn certificates_of_other_groups_or_cas_are_rejected() {
     for outsider in [other_group, other_authority] {
         // This client trusts the server, so that only the server's refusal can fail the call.
         let roots = site.create_identity(1, 1).peer_cas.clone();
-        let tls = tls::agent_client_config(roots, Some(outsider.certificate.clone()), ALPN).unwrap();
+        let tls =
+            tls::agent_client_config(roots, Some(outsider.certificate.clone()), ALPN).unwrap();
         let socket = TcpStream::connect(&member.address).await.unwrap();
         let refused: io::Result<()> = async {
-            let mut stream = TlsConnector::from(tls).connect(agent_server_name(member.id), socket).await?;
+            let mut stream = TlsConnector::from(tls)
+                .connect(agent_server_name(member.id), socket)
+                .await?;
             // In TLS 1.3, a client learns that its certificate was rejected on its first read.
             stream.read_u8().await.map(|_| ())
         }
@@ -65,8 +87,12 @@ async fn wrong_agent_at_peer_address_is_rejected() {
     let site = TestSite::new();
     let member = site.start_member(1, 1).await;
     let caller = site.create_identity(2, 1);
-    let dialer =
-        TlsPeerDialer::new(&caller, fixed_egress_policy(permissive_config()), "127.0.0.1:1").unwrap();
+    let dialer = TlsPeerDialer::new(
+        &caller,
+        fixed_egress_policy(permissive_config()),
+        "127.0.0.1:1",
+    )
+    .unwrap();
     let expected_peer = AgentId::from_random(3);
     let error = PeerClient::new(dialer.channel(expected_peer, &member.address))
         .ping(v1::PingRequest::default())
@@ -83,11 +109,19 @@ async fn forwarded_certificate_must_be_from_a_trusted_ca() {
     let other_site = TestSite::new();
     let dialer = |site: &TestSite, number| {
         let identity = site.create_identity(number, 1);
-        TlsPeerDialer::new(&identity, fixed_egress_policy(permissive_config()), "127.0.0.1:1").unwrap()
+        TlsPeerDialer::new(
+            &identity,
+            fixed_egress_policy(permissive_config()),
+            "127.0.0.1:1",
+        )
+        .unwrap()
     };
     let leader = dialer(&site, 1);
     let verify = |der: &[u8]| leader.verify_certificate(der).map(|caller| caller.agent);
-    assert_eq!(verify(&dialer(&site, 2).certificate()), Some(AgentId::from_random(2)));
+    assert_eq!(
+        verify(&dialer(&site, 2).certificate()),
+        Some(AgentId::from_random(2))
+    );
     assert_eq!(verify(&dialer(&other_site, 2).certificate()), None);
     assert_eq!(verify(b""), None);
 }
@@ -112,16 +146,31 @@ async fn egress_policy_applies_to_peer_addresses() {
         live
     };
     let message = call(deny_all()).await;
-    assert!(message.contains("denied by the agent's egress policy"), "{message}");
+    assert!(
+        message.contains("denied by the agent's egress policy"),
+        "{message}"
+    );
     // Adding the address to `egress.peers` allows the first connection to arrive.
     let allowed_peers = vec!["127.0.0.0/8".parse().unwrap()];
-    let (message, first_byte) = tokio::join!(call(ReloadableConfig { allowed_peers, ..deny_all() }), async {
-        let (mut socket, _) = claimed.accept().await.unwrap();
-        socket.read_u8().await
-    });
-    assert!(first_byte.is_ok() && !message.contains("egress policy"), "{message}");
+    let (message, first_byte) = tokio::join!(
+        call(ReloadableConfig {
+            allowed_peers,
+            ..deny_all()
+        }),
+        async {
+            let (mut socket, _) = claimed.accept().await.unwrap();
+            socket.read_u8().await
+        }
+    );
+    assert!(
+        first_byte.is_ok() && !message.contains("egress policy"),
+        "{message}"
+    );
     let again = timeout(Duration::ZERO, claimed.accept()).await;
-    assert!(again.is_err(), "the denied call had left a connection behind");
+    assert!(
+        again.is_err(),
+        "the denied call had left a connection behind"
+    );
 }
 
 #[tokio::test]
@@ -139,10 +188,21 @@ async fn idle_handshakes_do_not_block_peers() {
     let certificate = second.identity.certificate.clone();
     let tls = tls::agent_client_config(roots, Some(certificate), ALPN).unwrap();
     let socket = TcpStream::connect(&first.address).await.unwrap();
-    TlsConnector::from(tls).connect(agent_server_name(first.id), socket).await.unwrap();
+    TlsConnector::from(tls)
+        .connect(agent_server_name(first.id), socket)
+        .await
+        .unwrap();
     let newest = silent[299].try_read(&mut [0]).map_err(|error| error.kind());
-    assert_eq!(newest, Err(io::ErrorKind::WouldBlock), "the peer waited for the silent ones to time out");
-    second.group.join(&[(first.id, first.address.clone())], TEST_TIMEOUT).await.unwrap();
+    assert_eq!(
+        newest,
+        Err(io::ErrorKind::WouldBlock),
+        "the peer waited for the silent ones to time out"
+    );
+    second
+        .group
+        .join(&[(first.id, first.address.clone())], TEST_TIMEOUT)
+        .await
+        .unwrap();
     second.shutdown().await;
     first.shutdown().await;
 }

@@ -45,16 +45,25 @@ pub(crate) struct SessionShapers {
 impl SessionShapers {
     /// Subjects a session to the current limits, and to any that are set later.
     pub(crate) fn attach(&self, session: SessionStream, resource: Option<&Name>) -> SessionStream {
-        let own = resource.map(|name| self.for_resource(name)).unwrap_or_default();
+        let own = resource
+            .map(|name| self.for_resource(name))
+            .unwrap_or_default();
         session.with_shapers(own, self.agent.clone())
     }
 
     fn for_resource(&self, name: &Name) -> ShaperPair {
-        self.resources.lock().entry(name.clone()).or_default().clone()
+        self.resources
+            .lock()
+            .entry(name.clone())
+            .or_default()
+            .clone()
     }
 
     fn for_limit(&self, key: &LimitKey) -> Arc<Shaper> {
-        let pair = key.resource.as_ref().map_or_else(|| self.agent.clone(), |name| self.for_resource(name));
+        let pair = key
+            .resource
+            .as_ref()
+            .map_or_else(|| self.agent.clone(), |name| self.for_resource(name));
         match key.direction {
             TrafficDirection::Outbound => pair.send,
             TrafficDirection::Inbound => pair.recv,
@@ -136,8 +145,10 @@ impl BandwidthTask {
         let view = self.view.borrow().clone();
         let local = self.config.borrow().bandwidth;
         let config = &view.state.config;
-        let resources =
-            config.resources.iter().map(|(name, one)| (Some(name), one.bandwidth, BandwidthLimit::default()));
+        let resources = config
+            .resources
+            .iter()
+            .map(|(name, one)| (Some(name), one.bandwidth, BandwidthLimit::default()));
         let mut previous = std::mem::take(limits);
         for (resource, shared, local) in resources.chain([(None, config.bandwidth, local)]) {
             for direction in TrafficDirection::ALL {
@@ -148,16 +159,22 @@ impl BandwidthTask {
                 if rates == ConfiguredRates::default() {
                     continue;
                 }
-                let key = LimitKey { resource: resource.cloned(), direction };
-                let mut limit =
-                    previous.remove(&key).unwrap_or_else(|| ActiveLimit::new(&key, &self.shapers));
+                let key = LimitKey {
+                    resource: resource.cloned(),
+                    direction,
+                };
+                let mut limit = previous
+                    .remove(&key)
+                    .unwrap_or_else(|| ActiveLimit::new(&key, &self.shapers));
                 if std::mem::replace(&mut limit.rates, rates) != rates {
                     log_limit(&key, rates);
                 }
                 limits.insert(key, limit);
             }
         }
-        previous.into_keys().for_each(|key| log_limit(&key, ConfiguredRates::default()));
+        previous
+            .into_keys()
+            .for_each(|key| log_limit(&key, ConfiguredRates::default()));
         self.shapers.remove_unused();
     }
 }
@@ -169,16 +186,26 @@ fn log_limit(key: &LimitKey, rates: ConfiguredRates) {
         group_bits_per_second = rates.shared.map(|rate| rate * 8),
         agent_bits_per_second = rates.local.map(|rate| rate * 8),
         "bandwidth limit {}",
-        if rates == ConfiguredRates::default() { "removed" } else { "set" }
+        if rates == ConfiguredRates::default() {
+            "removed"
+        } else {
+            "set"
+        }
     );
 }
 
 fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands) {
-    let current = peers.values().filter(|(received_at, _)| received_at.elapsed() < REPORT_LIFETIME);
+    let current = peers
+        .values()
+        .filter(|(received_at, _)| received_at.elapsed() < REPORT_LIFETIME);
     for (key, limit) in limits {
-        let others = current.clone().filter_map(|(_, report)| report.get(key).copied());
-        let share =
-            limit.rates.shared.map(|shared| fair_share(shared, limit.reported, others).max(MIN_SHARE));
+        let others = current
+            .clone()
+            .filter_map(|(_, report)| report.get(key).copied());
+        let share = limit
+            .rates
+            .shared
+            .map(|shared| fair_share(shared, limit.reported, others).max(MIN_SHARE));
         let rate = share.into_iter().chain(limit.rates.local).min();
         limit.shaper.set_rate(rate);
         limit.share.set(rate.unwrap_or_default() as f64);
@@ -188,21 +215,39 @@ fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands) {
 /// Returns the report to send, if the demand has changed or a refresh is due and the agent is not idle.
 fn next_report(limits: &mut ActiveLimits, is_refresh_due: bool) -> Option<DemandReport> {
     let needs_report = |limit: &ActiveLimit| {
-        limit.rates.shared.is_some_and(|shared| limit.measured.differs_from(limit.reported, shared))
+        limit
+            .rates
+            .shared
+            .is_some_and(|shared| limit.measured.differs_from(limit.reported, shared))
             || (is_refresh_due && limit.measured != Demand::default())
     };
     if !limits.values().any(needs_report) {
         return None;
     }
-    limits.values_mut().for_each(|limit| limit.reported = limit.measured);
-    let in_use = limits.iter().filter(|(_, limit)| limit.reported != Demand::default());
-    Some(in_use.map(|(key, limit)| (key.clone(), limit.reported)).collect())
+    limits
+        .values_mut()
+        .for_each(|limit| limit.reported = limit.measured);
+    let in_use = limits
+        .iter()
+        .filter(|(_, limit)| limit.reported != Demand::default());
+    Some(
+        in_use
+            .map(|(key, limit)| (key.clone(), limit.reported))
+            .collect(),
+    )
 }
 
 impl ActiveLimit {
     fn new(key: &LimitKey, shapers: &SessionShapers) -> Self {
-        let resource = key.resource.as_ref().map(ToString::to_string).unwrap_or_default();
-        let labels = [("resource", resource), ("direction", key.direction.into_str().to_owned())];
+        let resource = key
+            .resource
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let labels = [
+            ("resource", resource),
+            ("direction", key.direction.into_str().to_owned()),
+        ];
         Self {
             shaper: shapers.for_limit(key),
             rates: ConfiguredRates::default(),
@@ -219,8 +264,9 @@ impl ActiveLimit {
         let ConfiguredRates { shared, local } = self.rates;
         self.bytes.increment(usage.wire_bytes);
         self.waiting.set(usage.waited.div_duration_f64(period));
-        let demand =
-            |shared: u64| Demand::from_usage(usage, period, local.map_or(shared, |own| own.min(shared)));
+        let demand = |shared: u64| {
+            Demand::from_usage(usage, period, local.map_or(shared, |own| own.min(shared)))
+        };
         self.measured = shared.map(demand).unwrap_or_default();
     }
 }

@@ -12,7 +12,9 @@ use warren_core::{
     group::state::{FeatureLevel, FolderIdentity, GroupCommand, GroupState, RequestId},
     id::Name,
 };
-use warren_files::{FolderConfig, FolderHandler, FolderRecord, FolderRegistry, MARKER_FILE, OpenFolderError};
+use warren_files::{
+    FolderConfig, FolderHandler, FolderRecord, FolderRegistry, MARKER_FILE, OpenFolderError,
+};
 use warren_group::Group;
 
 use crate::membership::membership_task::current_view;
@@ -51,7 +53,9 @@ pub(crate) enum FolderError {
          it is the same read-only share, create a file {MARKER_FILE} with a unique text in it"
     )]
     Differs { folder: Name, agents: String },
-    #[error("folder `{0}` has not been compared with the other agents' yet; check that the group has quorum")]
+    #[error(
+        "folder `{0}` has not been compared with the other agents' yet; check that the group has quorum"
+    )]
     NotCompared(Name),
 }
 
@@ -68,20 +72,36 @@ impl FolderError {
 
 impl Folders {
     pub(crate) fn new(data_dir: &Path, group: Group) -> Self {
-        Self { registry: FolderRegistry::new(data_dir), group }
+        Self {
+            registry: FolderRegistry::new(data_dir),
+            group,
+        }
     }
 
     /// Checks that the folder can be opened and listed.
     pub(crate) async fn probe(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
         self.open(request).await?;
-        Ok(self.registry.probe(request.name, request.config, request.limit).await?)
+        Ok(self
+            .registry
+            .probe(request.name, request.config, request.limit)
+            .await?)
     }
 
     /// Opens the folder for one request.
-    pub(crate) async fn open(&self, request: FolderRequest<'_>) -> Result<FolderHandler, FolderError> {
-        let FolderRequest { name, config, limit, .. } = request;
+    pub(crate) async fn open(
+        &self,
+        request: FolderRequest<'_>,
+    ) -> Result<FolderHandler, FolderError> {
+        let FolderRequest {
+            name,
+            config,
+            limit,
+            ..
+        } = request;
         let folder = match self.registry.open(name, config, limit).await {
-            Ok(folder) if folder.identity.is_some() && folder.identity == self.own_claim(name) => folder,
+            Ok(folder) if folder.identity.is_some() && folder.identity == self.own_claim(name) => {
+                folder
+            }
             Err(error @ OpenFolderError::Timeout(_)) => return Err(error.into()),
             // The group must also know the record of a folder that is not mounted.
             _ => {
@@ -89,7 +109,9 @@ impl Folders {
                 self.registry.open(name, config, limit).await?
             }
         };
-        let identity = folder.identity.ok_or_else(|| FolderError::NotCompared(name.clone()))?;
+        let identity = folder
+            .identity
+            .ok_or_else(|| FolderError::NotCompared(name.clone()))?;
         self.compare_with_group(request, identity)?;
         Ok(folder.handler)
     }
@@ -102,10 +124,17 @@ impl Folders {
 
     /// Publishes the folder's record, or creates one if there is none.
     async fn synchronize(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
-        let FolderRequest { name, config, limit, .. } = request;
+        let FolderRequest {
+            name,
+            config,
+            limit,
+            ..
+        } = request;
         let _guard = self.registry.lock_record(name, config, limit).await?;
         let record = self.registry.load_record(name, config, limit).await?;
-        let published = self.publish(name, record.as_ref().map(FolderRecord::identity)).await;
+        let published = self
+            .publish(name, record.as_ref().map(FolderRecord::identity))
+            .await;
         // A recorded folder is served without quorum too.
         if record.is_some() {
             return Ok(());
@@ -116,18 +145,31 @@ impl Folders {
 
     /// Records the directory that is at the folder's path, unless the group serves another one.
     async fn adopt(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
-        let FolderRequest { resource, name, config, limit } = request;
+        let FolderRequest {
+            resource,
+            name,
+            config,
+            limit,
+        } = request;
         if self.registry.is_blank(name, config, limit).await? {
             self.wait_for_other_claims(request).await;
         }
-        let is_first = current_view(&self.group).state.expected_folder(resource).is_none();
-        let record = self.registry.identify(name, config, is_first && config.writable, limit).await?;
+        let is_first = current_view(&self.group)
+            .state
+            .expected_folder(resource)
+            .is_none();
+        let record = self
+            .registry
+            .identify(name, config, is_first && config.writable, limit)
+            .await?;
         let identity = record.identity();
         self.compare_with_group(request, identity)?;
         self.publish(name, Some(identity)).await?;
         // Another agent's claim may have been committed first.
         self.compare_with_group(request, identity)?;
-        self.registry.store_record(name, config, record, limit).await?;
+        self.registry
+            .store_record(name, config, record, limit)
+            .await?;
         tracing::info!(folder = %name, path = %config.path.display(), "folder identity recorded");
         Ok(())
     }
@@ -148,11 +190,21 @@ impl Folders {
         identity: FolderIdentity,
     ) -> Result<(), FolderError> {
         let view = current_view(&self.group);
-        if view.state.expected_folder(request.resource).is_none_or(|expected| expected == identity) {
+        if view
+            .state
+            .expected_folder(request.resource)
+            .is_none_or(|expected| expected == identity)
+        {
             return Ok(());
         }
-        let agents = view.state.agents_with_expected_folder(request.resource).join(", ");
-        Err(FolderError::Differs { folder: request.name.clone(), agents })
+        let agents = view
+            .state
+            .agents_with_expected_folder(request.resource)
+            .join(", ");
+        Err(FolderError::Differs {
+            folder: request.name.clone(),
+            agents,
+        })
     }
 
     fn own_claim(&self, name: &Name) -> Option<FolderIdentity> {
@@ -161,17 +213,33 @@ impl Folders {
     }
 
     /// Makes `identity` this agent's claim, and waits until its own copy of the state has that.
-    async fn publish(&self, name: &Name, identity: Option<FolderIdentity>) -> Result<(), FolderError> {
+    async fn publish(
+        &self,
+        name: &Name,
+        identity: Option<FolderIdentity>,
+    ) -> Result<(), FolderError> {
         let view = current_view(&self.group);
         // Until every member can read claims, each agent relies on its own record.
         if self.own_claim(name) == identity || view.state.level < FeatureLevel::FOLDER_CLAIMS {
             return Ok(());
         }
-        let command = GroupCommand::ClaimFolder { member: view.me, folder: name.clone(), identity };
+        let command = GroupCommand::ClaimFolder {
+            member: view.me,
+            folder: name.clone(),
+            identity,
+        };
         let mut views = self.group.watch_view();
         let publishing = async {
-            self.group.propose(RequestId(rand::random()), command, CLAIM_TIMEOUT).await.ok()?.ok()?;
-            views.wait_for(|view| view.state.claimed_folder(view.me, name) == identity).await.ok().map(drop)
+            self.group
+                .propose(RequestId(rand::random()), command, CLAIM_TIMEOUT)
+                .await
+                .ok()?
+                .ok()?;
+            views
+                .wait_for(|view| view.state.claimed_folder(view.me, name) == identity)
+                .await
+                .ok()
+                .map(drop)
         };
         if view.quorum && timeout(CLAIM_TIMEOUT, publishing).await == Ok(Some(())) {
             return Ok(());
@@ -181,5 +249,10 @@ impl Folders {
 }
 
 fn has_several_agents(state: &GroupState, resource: &Name) -> bool {
-    state.members.keys().filter(|id| state.selects(**id, resource)).nth(1).is_some()
+    state
+        .members
+        .keys()
+        .filter(|id| state.selects(**id, resource))
+        .nth(1)
+        .is_some()
 }

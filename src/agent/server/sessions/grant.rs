@@ -35,7 +35,11 @@ pub(crate) struct SessionGrant {
 /// A service that the agent's config file defines.
 #[derive(Debug, Serialize, Deserialize)]
 enum ServiceGrant {
-    Folder { name: Name, path: PathBuf, is_writable: bool },
+    Folder {
+        name: Name,
+        path: PathBuf,
+        is_writable: bool,
+    },
     Commands(Name),
 }
 
@@ -67,10 +71,17 @@ impl SessionGrant {
     pub(super) fn new(resource: Name, kind: &ResourceKind, rules: CurrentRules<'_>) -> Self {
         let with_policy = |name: &Name| {
             // Certificates are large, and matter only during a handshake.
-            let policy = SecretPolicy { server_ca: None, ..(rules.secret_policy)(name)? };
+            let policy = SecretPolicy {
+                server_ca: None,
+                ..(rules.secret_policy)(name)?
+            };
             Some((name.clone(), policy))
         };
-        let secrets = kind.credential_secrets().into_iter().filter_map(with_policy).collect();
+        let secrets = kind
+            .credential_secrets()
+            .into_iter()
+            .filter_map(with_policy)
+            .collect();
         let service = match kind {
             ResourceKind::Folder(name) => {
                 let folder = rules.site.folders.get(name);
@@ -107,13 +118,16 @@ impl SessionGrant {
             return Err(DialFailure::Paused.into());
         }
         let current = rules.group.resources.get(&self.resource);
-        if current.is_none_or(|current| current.kind.resource_type().as_str() != self.resource_type) {
+        if current.is_none_or(|current| current.kind.resource_type().as_str() != self.resource_type)
+        {
             return Err(GrantError::Resource);
         }
         if let Some(service) = &self.service {
             service.check(rules.site)?;
         }
-        let Some(target) = &self.target else { return Ok(()) };
+        let Some(target) = &self.target else {
+            return Ok(());
+        };
         let addresses = self.address.as_slice();
         filter_allowed_addresses(
             target,
@@ -134,8 +148,14 @@ impl SessionGrant {
 impl ServiceGrant {
     fn check(&self, site: &ReloadableConfig) -> Result<(), GrantError> {
         let withdrawn = match self {
-            Self::Folder { name, path, is_writable } => match site.folders.get(name) {
-                Some(folder) if folder.path == *path && (folder.writable || !is_writable) => return Ok(()),
+            Self::Folder {
+                name,
+                path,
+                is_writable,
+            } => match site.folders.get(name) {
+                Some(folder) if folder.path == *path && (folder.writable || !is_writable) => {
+                    return Ok(());
+                }
                 _ => ResourceKind::Folder(name.clone()),
             },
             Self::Commands(name) if site.commands.contains_key(name) => return Ok(()),

@@ -50,14 +50,20 @@ struct SupervisedSession {
 
 impl SessionHandler {
     /// Reports this process's sessions to a successor, and ends those that it revokes, until it closes `link`.
-    pub(crate) async fn report_to_successor(&self, link: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+    pub(crate) async fn report_to_successor(
+        &self,
+        link: impl AsyncRead + AsyncWrite,
+    ) -> io::Result<()> {
         let (reader, mut writer) = split(link);
         let reporting = async {
             let mut reported = BTreeMap::new();
             loop {
                 let current = self.0.tracker.list_byte_counts();
                 let mut updates = self.list_updates(&reported, &current);
-                updates.insert(0, SessionUpdate::Calls(self.0.applications.services.executor.count_calls()));
+                updates.insert(
+                    0,
+                    SessionUpdate::Calls(self.0.applications.services.executor.count_calls()),
+                );
                 write_json_lines(&mut writer, &updates).await?;
                 reported = current;
                 sleep(REPORT_INTERVAL).await;
@@ -78,7 +84,10 @@ impl SessionHandler {
     }
 
     /// Counts, lists and checks a predecessor's sessions, until it closes `link`.
-    pub(crate) async fn supervise_predecessor(&self, link: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+    pub(crate) async fn supervise_predecessor(
+        &self,
+        link: impl AsyncRead + AsyncWrite,
+    ) -> io::Result<()> {
         let (reader, mut writer) = split(link);
         let mut lines = BufReader::new(reader).lines();
         let mut rules_changed = self.0.rules_changed.subscribe();
@@ -105,7 +114,12 @@ impl SessionHandler {
         let mut updates: Vec<_> = closed.map(|id| SessionUpdate::Closed(*id)).collect();
         for (&id, &bytes) in current {
             if !reported.contains_key(&id) {
-                updates.extend(self.0.tracker.export(id).map(|session| SessionUpdate::Open(id, session)));
+                updates.extend(
+                    self.0
+                        .tracker
+                        .export(id)
+                        .map(|session| SessionUpdate::Open(id, session)),
+                );
             }
             if reported.get(&id) != Some(&bytes) {
                 updates.push(SessionUpdate::Progress(id, bytes));
@@ -135,12 +149,24 @@ impl SessionHandler {
     /// Counts a session toward the limits, even beyond them, since it is already open.
     async fn import(&self, id: u64, exported: ExportedSession) -> SupervisedSession {
         let grant = exported.grant.clone();
-        let resource_slot = self.0.resource_slots.acquire_slot(&grant.resource, None).await.ok();
+        let resource_slot = self
+            .0
+            .resource_slots
+            .acquire_slot(&grant.resource, None)
+            .await
+            .ok();
         self.0.open_count.send_modify(|open_count| *open_count += 1);
-        let permit = SessionPermit { handler: self.0.clone(), resource_slot, is_in_metrics: false };
-        let connection = grant
-            .occupied_target()
-            .map(|target| self.0.targets.connections.track(target.clone(), Arc::default()));
+        let permit = SessionPermit {
+            handler: self.0.clone(),
+            resource_slot,
+            is_in_metrics: false,
+        };
+        let connection = grant.occupied_target().map(|target| {
+            self.0
+                .targets
+                .connections
+                .track(target.clone(), Arc::default())
+        });
         SupervisedSession {
             grant,
             _connection: connection,
@@ -154,8 +180,14 @@ impl SessionHandler {
         sessions: impl Iterator<Item = (&'a u64, &'a SupervisedSession)>,
     ) -> Vec<Revocation> {
         self.with_rules(|rules| {
-            let errors = sessions.filter_map(|(id, session)| Some((*id, session.grant.check(rules).err()?)));
-            errors.map(|(id, error)| Revocation { id, detail: error.to_string() }).collect()
+            let errors =
+                sessions.filter_map(|(id, session)| Some((*id, session.grant.check(rules).err()?)));
+            errors
+                .map(|(id, error)| Revocation {
+                    id,
+                    detail: error.to_string(),
+                })
+                .collect()
         })
     }
 }

@@ -48,7 +48,11 @@ pub(crate) enum LocalServiceError {
 
 impl LocalServices {
     pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>, folders: Folders) -> Self {
-        Self { config, executor: Executor::default(), folders }
+        Self {
+            config,
+            executor: Executor::default(),
+            folders,
+        }
     }
 
     /// Checks that this agent can serve `service`, without running a command.
@@ -61,7 +65,15 @@ impl LocalServices {
             LocalService::Commands(name) => self.find_runnable_command_set(name).map(drop),
             LocalService::Folder { name, resource } => {
                 let config = &self.find_folder_config(name).await?;
-                Ok(self.folders.probe(FolderRequest { resource, name, config, limit: timeout }).await?)
+                Ok(self
+                    .folders
+                    .probe(FolderRequest {
+                        resource,
+                        name,
+                        config,
+                        limit: timeout,
+                    })
+                    .await?)
             }
         }
     }
@@ -84,8 +96,15 @@ impl LocalServices {
             }
             LocalService::Folder { name, resource } => {
                 let config = &self.find_folder_config(name).await?;
-                let handler =
-                    self.folders.open(FolderRequest { resource, name, config, limit: timeout }).await?;
+                let handler = self
+                    .folders
+                    .open(FolderRequest {
+                        resource,
+                        name,
+                        config,
+                        limit: timeout,
+                    })
+                    .await?;
                 let name: Arc<str> = name.as_str().into();
                 Ok(serve_in_memory(move |request| {
                     let handler = handler.clone();
@@ -96,10 +115,14 @@ impl LocalServices {
         }
     }
 
-    fn find_runnable_command_set(&self, name: &str) -> Result<(Name, CommandSet), LocalServiceError> {
+    fn find_runnable_command_set(
+        &self,
+        name: &str,
+    ) -> Result<(Name, CommandSet), LocalServiceError> {
         let config = self.config.borrow().clone();
         let entry = config.commands.iter().find(|(key, _)| key.as_str() == name);
-        let (key, commands) = entry.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.to_owned()))?;
+        let (key, commands) =
+            entry.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.to_owned()))?;
         warren_exec::check_runnable(commands)?;
         Ok((key.clone(), commands.clone()))
     }
@@ -126,7 +149,11 @@ where
         async move { Ok::<_, Infallible>(response.await) }
     });
     tokio::spawn(async move {
-        drop(http1::Builder::new().serve_connection(TokioIo::new(server_io), service).await)
+        drop(
+            http1::Builder::new()
+                .serve_connection(TokioIo::new(server_io), service)
+                .await,
+        )
     });
     client_io
 }

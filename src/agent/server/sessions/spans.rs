@@ -77,22 +77,34 @@ impl SessionTrace {
     }
 
     pub(crate) fn export_session_span(&self, summary: &SessionSummary) {
-        self.tracer.emit(self.session_span(summary, SystemTime::now()));
+        self.tracer
+            .emit(self.session_span(summary, SystemTime::now()));
     }
 
     fn session_span(&self, summary: &SessionSummary, now: SystemTime) -> Span {
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.resource.name", self.request.name.as_str().into()),
             ("warren.session.outcome", summary.outcome.into()),
-            ("warren.session.bytes_to_target", summary.bytes_to_target.into()),
-            ("warren.session.bytes_to_caller", summary.bytes_to_caller.into()),
+            (
+                "warren.session.bytes_to_target",
+                summary.bytes_to_target.into(),
+            ),
+            (
+                "warren.session.bytes_to_caller",
+                summary.bytes_to_caller.into(),
+            ),
         ];
         if let Ok(caller) = self.request.caller.parse::<SocketAddr>() {
             attributes.push(("client.address", caller.ip().to_string().into()));
             attributes.push(("client.port", u64::from(caller.port()).into()));
         }
         let is_success = !summary.is_failure();
-        let failure = add_error_attributes(is_success, summary.outcome, &summary.detail, &mut attributes);
+        let failure = add_error_attributes(
+            is_success,
+            summary.outcome,
+            &summary.detail,
+            &mut attributes,
+        );
         Span {
             trace: self.trace_id(),
             id: self.gateway_span.server_span(self.trace_id()),
@@ -121,7 +133,12 @@ impl SessionTrace {
             attributes.push(("network.peer.port", u64::from(peer.port()).into()));
         }
         let is_success = dial.result == OpenResult::Ok;
-        let failure = add_error_attributes(is_success, dial.result.as_str(), &dial.detail, &mut attributes);
+        let failure = add_error_attributes(
+            is_success,
+            dial.result.as_str(),
+            &dial.detail,
+            &mut attributes,
+        );
         let session = self.gateway_span.server_span(self.trace_id());
         Span {
             trace: self.trace_id(),
@@ -147,22 +164,38 @@ impl SessionSummary {
         let (outcome, detail) = match &report.end {
             SpliceOutcome::Finished => (CLOSED, String::new()),
             SpliceOutcome::Session(reset) => (reset.reason.as_str(), reset.detail.clone()),
-            SpliceOutcome::Socket(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+            SpliceOutcome::Socket(error)
+                if error.kind() == std::io::ErrorKind::ConnectionRefused =>
+            {
                 (OpenResult::Refused.as_str(), error.to_string())
             }
             SpliceOutcome::Socket(error) => (ResetReason::TargetReset.as_str(), error.to_string()),
         };
-        Self { outcome, detail, bytes_to_target: report.to_socket, bytes_to_caller: report.from_socket }
+        Self {
+            outcome,
+            detail,
+            bytes_to_target: report.to_socket,
+            bytes_to_caller: report.from_socket,
+        }
     }
 
     /// Summarizes a session that was rejected.
     pub(crate) fn rejected(result: OpenResult, detail: &str) -> Self {
-        Self { outcome: result.as_str(), detail: detail.to_owned(), ..Self::default() }
+        Self {
+            outcome: result.as_str(),
+            detail: detail.to_owned(),
+            ..Self::default()
+        }
     }
 
     /// Summarizes a session that is still open.
     pub(crate) fn in_progress(bytes_to_target: u64, bytes_to_caller: u64) -> Self {
-        Self { outcome: "open", bytes_to_target, bytes_to_caller, ..Self::default() }
+        Self {
+            outcome: "open",
+            bytes_to_target,
+            bytes_to_caller,
+            ..Self::default()
+        }
     }
 
     /// Returns whether the session failed. A disconnect by the caller is not a failure.
@@ -171,7 +204,10 @@ impl SessionSummary {
     }
 
     pub(crate) fn canceled() -> Self {
-        Self { outcome: CANCELED, ..Self::default() }
+        Self {
+            outcome: CANCELED,
+            ..Self::default()
+        }
     }
 }
 
@@ -187,7 +223,11 @@ fn add_error_attributes(
     }
     (!is_success).then(|| {
         attributes.push(("error.type", error_type.into()));
-        if detail.is_empty() { error_type.to_owned() } else { detail.to_owned() }
+        if detail.is_empty() {
+            error_type.to_owned()
+        } else {
+            detail.to_owned()
+        }
     })
 }
 
@@ -211,7 +251,10 @@ mod tests {
     }
 
     fn attribute(span: &Span, key: &str) -> Option<AttributeValue> {
-        span.attributes.iter().find(|(name, _)| *name == key).map(|(_, value)| value.clone())
+        span.attributes
+            .iter()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| value.clone())
     }
 
     #[test]
@@ -232,33 +275,55 @@ mod tests {
             bytes_to_caller: 9,
             ..SessionSummary::default()
         };
-        let session = session_trace.session_span(&summary, session_trace.start + Duration::from_secs(1));
+        let session =
+            session_trace.session_span(&summary, session_trace.start + Duration::from_secs(1));
         assert_eq!(session.parent, Some(SpanId::for_attempt(TRACE, 5, 42)));
         assert_eq!(dial.parent, Some(session.id));
         assert_eq!(dial.end, session_trace.start + Duration::from_millis(3));
-        assert_eq!((session.failure.is_none(), dial.failure.is_none()), (true, true));
+        assert_eq!(
+            (session.failure.is_none(), dial.failure.is_none()),
+            (true, true)
+        );
         assert_eq!(attribute(&dial, "server.address"), Some("db.corp".into()));
-        assert_eq!(attribute(&dial, "network.peer.address"), Some("10.9.9.9".into()));
-        assert_eq!(attribute(&session, "client.address"), Some("10.1.2.3".into()));
-        assert_eq!(attribute(&session, "warren.session.bytes_to_caller"), Some(9_u64.into()));
+        assert_eq!(
+            attribute(&dial, "network.peer.address"),
+            Some("10.9.9.9".into())
+        );
+        assert_eq!(
+            attribute(&session, "client.address"),
+            Some("10.1.2.3".into())
+        );
+        assert_eq!(
+            attribute(&session, "warren.session.bytes_to_caller"),
+            Some(9_u64.into())
+        );
     }
 
     #[test]
     fn cancellation_and_caller_disconnect_are_not_span_errors() {
         let session_trace = session_trace();
-        let failure =
-            |summary: SessionSummary| session_trace.session_span(&summary, session_trace.start).failure;
+        let failure = |summary: SessionSummary| {
+            session_trace
+                .session_span(&summary, session_trace.start)
+                .failure
+        };
         assert_eq!(failure(SessionSummary::canceled()), None);
         assert_eq!(
             failure(SessionSummary::rejected(OpenResult::Denied, "by the site")),
             Some("by the site".into())
         );
         assert_eq!(
-            failure(SessionSummary { outcome: "tunnel_lost", ..SessionSummary::default() }),
+            failure(SessionSummary {
+                outcome: "tunnel_lost",
+                ..SessionSummary::default()
+            }),
             Some("tunnel_lost".into())
         );
         assert_eq!(
-            failure(SessionSummary { outcome: "caller_disconnected", ..SessionSummary::default() }),
+            failure(SessionSummary {
+                outcome: "caller_disconnected",
+                ..SessionSummary::default()
+            }),
             None
         );
     }

@@ -51,7 +51,10 @@ struct SessionInfo {
     caller_address: Box<str>,
     caller_name: Box<str>,
     /// When the session opened, in milliseconds since the Unix epoch.
-    #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
+    #[serde(
+        rename = "start_time",
+        serialize_with = "crate::time::serialize_rfc3339"
+    )]
     opened_ms: u64,
     #[serde(serialize_with = "serialize_trace_id")]
     trace_id: TraceId,
@@ -109,7 +112,10 @@ pub(super) struct TrackedSession {
 
 impl SessionTracker {
     pub(super) fn new(audit_log: AuditLog) -> Self {
-        Self { table: Arc::default(), audit_log }
+        Self {
+            table: Arc::default(),
+            audit_log,
+        }
     }
 
     /// Accepts the session and lists it as open.
@@ -120,20 +126,42 @@ impl SessionTracker {
         grant: Arc<SessionGrant>,
     ) -> (TrackedSession, SessionStream) {
         let info = SessionInfo::from_request(incoming.request());
-        let mut target = SessionTarget::new(incoming.request(), grant.resource.clone(), kind, grant.address);
+        let mut target = SessionTarget::new(
+            incoming.request(),
+            grant.resource.clone(),
+            kind,
+            grant.address,
+        );
         let session = incoming.accept();
         let mut table = self.table.lock();
         let id = table.next_id();
         target.session = id;
         let audit = AuditedSession::open(&self.audit_log, target);
-        let open = OpenSession { info, meter: session.meter(), grant, resetter: session.resetter(), audit };
+        let open = OpenSession {
+            info,
+            meter: session.meter(),
+            grant,
+            resetter: session.resetter(),
+            audit,
+        };
         table.sessions.insert(id, open);
-        (TrackedSession { tracker: self.clone(), id }, session)
+        (
+            TrackedSession {
+                tracker: self.clone(),
+                id,
+            },
+            session,
+        )
     }
 
     /// Returns what each open session uses, with a handle that ends it.
     pub(super) fn list_grants(&self) -> Vec<(Arc<SessionGrant>, SessionResetter)> {
-        self.table.lock().sessions.values().map(|open| (open.grant.clone(), open.resetter.clone())).collect()
+        self.table
+            .lock()
+            .sessions
+            .values()
+            .map(|open| (open.grant.clone(), open.resetter.clone()))
+            .collect()
     }
 
     pub(super) fn last_id(&self) -> u64 {
@@ -146,13 +174,24 @@ impl SessionTracker {
 
     /// Returns the progress of each of this process's own open sessions.
     pub(super) fn list_byte_counts(&self) -> BTreeMap<u64, ByteCounts> {
-        self.table.lock().sessions.iter().map(|(id, open)| (*id, open.byte_counts())).collect()
+        self.table
+            .lock()
+            .sessions
+            .iter()
+            .map(|(id, open)| (*id, open.byte_counts()))
+            .collect()
     }
 
     pub(super) fn export(&self, id: u64) -> Option<ExportedSession> {
         let table = self.table.lock();
         let open = table.sessions.get(&id)?;
-        let SessionInfo { caller_address, caller_name, opened_ms, trace_id, .. } = open.info.clone();
+        let SessionInfo {
+            caller_address,
+            caller_name,
+            opened_ms,
+            trace_id,
+            ..
+        } = open.info.clone();
         Some(ExportedSession {
             grant: open.grant.clone(),
             caller_address,
@@ -164,7 +203,12 @@ impl SessionTracker {
 
     /// Ends one of this process's own sessions because it is no longer allowed.
     pub(super) fn revoke(&self, id: u64, detail: &str) {
-        let resetter = self.table.lock().sessions.get(&id).map(|open| open.resetter.clone());
+        let resetter = self
+            .table
+            .lock()
+            .sessions
+            .get(&id)
+            .map(|open| open.resetter.clone());
         if let Some(resetter) = resetter {
             resetter.reset(ResetReason::Revoked, detail);
         }
@@ -172,12 +216,29 @@ impl SessionTracker {
 
     /// Lists a predecessor's session as open.
     pub(super) fn import(&self, id: u64, session: ExportedSession) -> TrackedSession {
-        let ExportedSession { grant, caller_address, caller_name, opened_ms, trace_id } = session;
+        let ExportedSession {
+            grant,
+            caller_address,
+            caller_name,
+            opened_ms,
+            trace_id,
+        } = session;
         let resource = grant.resource.as_str().into();
-        let info =
-            SessionInfo { resource, caller_address, caller_name, opened_ms, trace_id: TraceId(trace_id) };
-        self.table.lock().lingering.insert(id, (info, ByteCounts::default()));
-        TrackedSession { tracker: self.clone(), id }
+        let info = SessionInfo {
+            resource,
+            caller_address,
+            caller_name,
+            opened_ms,
+            trace_id: TraceId(trace_id),
+        };
+        self.table
+            .lock()
+            .lingering
+            .insert(id, (info, ByteCounts::default()));
+        TrackedSession {
+            tracker: self.clone(),
+            id,
+        }
     }
 
     /// Records the progress of a predecessor's session.
@@ -196,19 +257,34 @@ impl SessionTracker {
         });
         let mut table = self.table.lock();
         let id = table.next_id();
-        table.push_ended(SessionRecord { id, info: SessionInfo::from_request(request), summary });
+        table.push_ended(SessionRecord {
+            id,
+            info: SessionInfo::from_request(request),
+            summary,
+        });
     }
 
     /// Returns the current lists, with at most `max` open sessions.
     pub(super) fn list(&self, max: usize) -> SessionLists {
         let table = self.table.lock();
-        let own = table.sessions.iter().rev().map(|(id, open)| (*id, &open.info, open.byte_counts()));
-        let lingering = table.lingering.iter().rev().map(|(id, (info, bytes))| (*id, info, *bytes));
-        let open = own.chain(lingering).take(max).map(|(id, info, bytes)| SessionRecord {
-            id,
-            info: info.clone(),
-            summary: SessionSummary::in_progress(bytes.to_target, bytes.to_caller),
-        });
+        let own = table
+            .sessions
+            .iter()
+            .rev()
+            .map(|(id, open)| (*id, &open.info, open.byte_counts()));
+        let lingering = table
+            .lingering
+            .iter()
+            .rev()
+            .map(|(id, (info, bytes))| (*id, info, *bytes));
+        let open = own
+            .chain(lingering)
+            .take(max)
+            .map(|(id, info, bytes)| SessionRecord {
+                id,
+                info: info.clone(),
+                summary: SessionSummary::in_progress(bytes.to_target, bytes.to_caller),
+            });
         SessionLists {
             sessions: open.collect(),
             ended: table.ended.clone().into(),
@@ -219,14 +295,23 @@ impl SessionTracker {
 
 impl TrackedSession {
     pub(super) fn audit(&self) -> Option<AuditedSession> {
-        self.tracker.table.lock().sessions.get(&self.id).map(|open| open.audit.clone())
+        self.tracker
+            .table
+            .lock()
+            .sessions
+            .get(&self.id)
+            .map(|open| open.audit.clone())
     }
 
     pub(super) fn finish(self, summary: SessionSummary) {
         let mut table = self.tracker.table.lock();
         if let Some(OpenSession { info, audit, .. }) = table.sessions.remove(&self.id) {
             audit.close(summary.clone());
-            table.push_ended(SessionRecord { id: self.id, info, summary });
+            table.push_ended(SessionRecord {
+                id: self.id,
+                info,
+                summary,
+            });
         }
     }
 }
@@ -241,7 +326,10 @@ impl Drop for TrackedSession {
 
 impl OpenSession {
     fn byte_counts(&self) -> ByteCounts {
-        ByteCounts { to_target: self.meter.received(), to_caller: self.meter.sent() }
+        ByteCounts {
+            to_target: self.meter.received(),
+            to_caller: self.meter.sent(),
+        }
     }
 }
 
@@ -274,7 +362,10 @@ impl SessionInfo {
     }
 }
 
-fn serialize_trace_id<S: serde::Serializer>(trace: &TraceId, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_trace_id<S: serde::Serializer>(
+    trace: &TraceId,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_str(trace)
 }
 
@@ -289,9 +380,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = SessionTracker::new(AuditLog::open(dir.path()).unwrap());
         let request = OpenRequest::echo();
-        for summary in
-            [SessionSummary::rejected(OpenResult::Busy, &"x".repeat(9_000)), SessionSummary::canceled()]
-        {
+        for summary in [
+            SessionSummary::rejected(OpenResult::Busy, &"x".repeat(9_000)),
+            SessionSummary::canceled(),
+        ] {
             (0..=MAX_ENDED_SESSIONS).for_each(|_| open.record_rejected(&request, summary.clone()));
         }
         let SessionLists { ended, failed, .. } = open.list(1);

@@ -7,7 +7,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use warren_core::{group::instance::AgentInstance, message_formatting::error_chain, status::ConditionKind};
+use warren_core::{
+    group::instance::AgentInstance, message_formatting::error_chain, status::ConditionKind,
+};
 use warren_net::conditions::ProcessConditions;
 
 use crate::{
@@ -35,12 +37,15 @@ impl DiskMonitor {
                 // The task fails only while the runtime shuts down.
                 drop(spawn_blocking(move || monitor.probe()).await);
                 // This writes the marker for a gap, if the disk allows it again.
-                let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush()).await.is_err();
+                let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush())
+                    .await
+                    .is_err();
                 let gap = self
                     .audit_log
                     .describe_gap()
                     .or_else(|| is_stalled.then(|| "the disk does not respond".to_owned()));
-                self.conditions.set(ConditionKind::AuditLogIncomplete, gap.as_deref());
+                self.conditions
+                    .set(ConditionKind::AuditLogIncomplete, gap.as_deref());
                 sleep(PROBE_INTERVAL).await;
             }
         };
@@ -61,6 +66,7 @@ impl DiskMonitor {
             }
             Err(error) => Some(error.to_string()),
         };
-        self.conditions.set(ConditionKind::DiskUnwritable, error.as_deref());
+        self.conditions
+            .set(ConditionKind::DiskUnwritable, error.as_deref());
     }
 }

@@ -42,7 +42,12 @@ pub(crate) fn memory_usage() -> Option<(u64, u64)> {
 fn parse_meminfo(meminfo: &str) -> Option<(u64, u64)> {
     let bytes = |name: &str| {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim().trim_end_matches("kB").trim_end().parse::<u64>().ok().map(|kib| kib << 10)
+        line.trim()
+            .trim_end_matches("kB")
+            .trim_end()
+            .parse::<u64>()
+            .ok()
+            .map(|kib| kib << 10)
     };
     let total = bytes("MemTotal:")?;
     let available = bytes("MemAvailable:")?;
@@ -56,13 +61,19 @@ fn read_cgroup(root: &Path) -> Option<(u64, u64)> {
     CGROUP_LAYOUTS.iter().find_map(|layout| {
         let used = number(layout.used)?;
         let limit = number(layout.limit)?;
-        Some((used.saturating_sub(parse_stat_value(&text(layout.stat)?, layout.inactive_key)), limit))
+        Some((
+            used.saturating_sub(parse_stat_value(&text(layout.stat)?, layout.inactive_key)),
+            limit,
+        ))
     })
 }
 
 fn parse_stat_value(stat: &str, name: &str) -> u64 {
     let pairs = stat.lines().filter_map(|line| line.split_once(' '));
-    pairs.filter(|(key, _)| *key == name).find_map(|(_, bytes)| bytes.parse().ok()).unwrap_or(0)
+    pairs
+        .filter(|(key, _)| *key == name)
+        .find_map(|(_, bytes)| bytes.parse().ok())
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -90,14 +101,20 @@ mod tests {
     #[test]
     fn cgroup_usage_excludes_inactive_page_cache() {
         let used = ("memory.current", "900\n");
-        let stat = ("memory.stat", "anon 200\nfile 700\ninactive_file 650\nactive_file 50\n");
+        let stat = (
+            "memory.stat",
+            "anon 200\nfile 700\ninactive_file 650\nactive_file 50\n",
+        );
         assert_cgroup_usage(&[], None);
         assert_cgroup_usage(&[("memory.max", "max\n"), used, stat], None);
         assert_cgroup_usage(&[("memory.max", "1000\n"), used, stat], Some((250, 1_000)));
         let v1_files = [
             ("memory/memory.limit_in_bytes", "1000\n"),
             ("memory/memory.usage_in_bytes", "900\n"),
-            ("memory/memory.stat", "inactive_file 1\ntotal_inactive_file 500\n"),
+            (
+                "memory/memory.stat",
+                "inactive_file 1\ntotal_inactive_file 500\n",
+            ),
         ];
         assert_cgroup_usage(&v1_files, Some((400, 1_000)));
     }

@@ -33,7 +33,15 @@ pub(crate) struct UsageMonitor {
 impl UsageMonitor {
     pub(crate) fn new(data_dir: PathBuf) -> (Self, watch::Receiver<HostUsage>) {
         let (publisher, receiver) = watch::channel(HostUsage::default());
-        (Self { data_dir, usage: HostUsage::default(), cpu_samples: VecDeque::new(), publisher }, receiver)
+        (
+            Self {
+                data_dir,
+                usage: HostUsage::default(),
+                cpu_samples: VecDeque::new(),
+                publisher,
+            },
+            receiver,
+        )
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
@@ -45,7 +53,9 @@ impl UsageMonitor {
                 self.sample();
                 self
             });
-            let Some(Ok(sampled)) = stop.run_until_cancelled(sampled).await else { return };
+            let Some(Ok(sampled)) = stop.run_until_cancelled(sampled).await else {
+                return;
+            };
             self = sampled;
         }
     }
@@ -86,7 +96,10 @@ impl UsageMonitor {
             self.cpu_samples.pop_front();
         }
         let first = self.cpu_samples.front()?;
-        Some((latest.0.saturating_sub(first.0), latest.1.saturating_sub(first.1)))
+        Some((
+            latest.0.saturating_sub(first.0),
+            latest.1.saturating_sub(first.1),
+        ))
     }
 }
 
@@ -100,9 +113,16 @@ mod tests {
         let (mut monitor, receiver) = UsageMonitor::new(temp.path().to_owned());
         monitor.sample();
         let usage = *receiver.borrow();
-        for kind in [UsageMetric::Memory, UsageMetric::FileDescriptors, UsageMetric::Disk] {
+        for kind in [
+            UsageMetric::Memory,
+            UsageMetric::FileDescriptors,
+            UsageMetric::Disk,
+        ] {
             let reading = usage.get(kind);
-            assert!(reading.used > 0 && reading.used <= reading.limit, "{kind:?} {reading:?}");
+            assert!(
+                reading.used > 0 && reading.used <= reading.limit,
+                "{kind:?} {reading:?}"
+            );
         }
         assert_eq!(usage.cpu.limit, 0, "CPU usage needs two samples");
     }

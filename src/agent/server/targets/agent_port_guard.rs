@@ -21,7 +21,11 @@ impl TargetDialer {
     ) -> Result<(), DialFailure> {
         let port = target.port();
         let view = self.view.borrow().clone();
-        let peers = view.state.members.values().filter_map(|member| member.peer_address.parse().ok());
+        let peers = view
+            .state
+            .members
+            .values()
+            .filter_map(|member| member.peer_address.parse().ok());
         let peers: Vec<_> = peers.filter(|peer: &Target| peer.port() == port).collect();
         let mut peer_listeners = Vec::new();
         for peer in peers {
@@ -31,9 +35,13 @@ impl TargetDialer {
         }
         for &address in addresses {
             let mut listeners = self.listeners.iter().chain(&peer_listeners);
-            if listeners.any(|listener| reaches_listener(SocketAddr::new(address, port), *listener, is_local))
-            {
-                return Err(DialFailure::AgentListener { target: target.clone(), address });
+            if listeners.any(|listener| {
+                reaches_listener(SocketAddr::new(address, port), *listener, is_local)
+            }) {
+                return Err(DialFailure::AgentListener {
+                    target: target.clone(),
+                    address,
+                });
             }
         }
         Ok(())
@@ -48,9 +56,10 @@ fn is_local(ip: IpAddr) -> bool {
     // With `ip_nonlocal_bind`, Linux binds any address, but it has no route from one that is not its own.
     match UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect((ip, DISCARD_PORT))) {
         Ok(()) => true,
-        Err(error) => {
-            !matches!(error.kind(), AddrNotAvailable | HostUnreachable | InvalidInput | NetworkUnreachable)
-        }
+        Err(error) => !matches!(
+            error.kind(),
+            AddrNotAvailable | HostUnreachable | InvalidInput | NetworkUnreachable
+        ),
     }
 }
 

@@ -40,26 +40,41 @@ impl ApplicationChecker<'_> {
         let proxy_source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
         match (&resource.kind, check) {
             (ResourceKind::Http(target, http), ApplicationCheck::Http(check)) => {
-                self.applications.check_http(target, http, check, time_limit).await
+                self.applications
+                    .check_http(target, http, check, time_limit)
+                    .await
             }
             (ResourceKind::Tcp(target), ApplicationCheck::Http(check)) => {
-                let socket = self.targets.dial_for_caller(target, proxy_source.as_ref(), time_limit).await?;
+                let socket = self
+                    .targets
+                    .dial_for_caller(target, proxy_source.as_ref(), time_limit)
+                    .await?;
                 check_plain_http(socket, target, check, time_limit).await
             }
             (ResourceKind::Tcp(target), ApplicationCheck::SendExpect(check)) => {
-                let socket = self.targets.dial_for_caller(target, proxy_source.as_ref(), time_limit).await?;
+                let socket = self
+                    .targets
+                    .dial_for_caller(target, proxy_source.as_ref(), time_limit)
+                    .await?;
                 let result = timeout(time_limit, send_and_expect(socket, check)).await;
                 let result = result.unwrap_or(Err(CheckFailure::Timeout(time_limit)));
-                result.map_err(|source| LoginFailure::Check { target: target.clone(), source })
+                result.map_err(|source| LoginFailure::Check {
+                    target: target.clone(),
+                    source,
+                })
             }
             (ResourceKind::Login(server), ApplicationCheck::Writable) => {
-                let caller = LoginCaller { name: String::new(), proxy_source, requires_writable: true };
+                let caller = LoginCaller {
+                    name: String::new(),
+                    proxy_source,
+                    requires_writable: true,
+                };
                 self.logins.probe(server, caller, time_limit).await
             }
             // Validation rules this out.
-            (kind, _) => {
-                Err(LoginFailure::NotAvailable(format!("{kind} does not support this health check")))
-            }
+            (kind, _) => Err(LoginFailure::NotAvailable(format!(
+                "{kind} does not support this health check"
+            ))),
         }
     }
 }
@@ -95,7 +110,10 @@ mod tests {
     use super::*;
 
     async fn passes(response: impl AsyncRead + Unpin) -> bool {
-        let check = SendExpectCheck { send: "PING".parse().ok(), expect: "PONG".parse().unwrap() };
+        let check = SendExpectCheck {
+            send: "PING".parse().ok(),
+            expect: "PONG".parse().unwrap(),
+        };
         let mut sent = Vec::new();
         let result = send_and_expect(join(response, &mut sent), &check).await;
         assert_eq!(sent, b"PING");

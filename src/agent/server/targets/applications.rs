@@ -90,10 +90,21 @@ impl fmt::Display for Upstream {
 }
 
 impl ApplicationClient {
-    pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, services: LocalServices) -> Self {
+    pub(crate) fn new(
+        targets: TargetDialer,
+        secrets: SecretStore,
+        services: LocalServices,
+    ) -> Self {
         let pool = ConnectionPool::default();
         let tokens = AccessTokenCache::default();
-        Self { targets, secrets, services, pool, tokens, rotations: CredentialRotations::default() }
+        Self {
+            targets,
+            secrets,
+            services,
+            pool,
+            tokens,
+            rotations: CredentialRotations::default(),
+        }
     }
 
     /// Forgets the earlier values of every secret for which `exists` returns false.
@@ -120,13 +131,19 @@ impl ApplicationClient {
         // its servers keep connections open, and one per call would be expensive.
         let may_reuse = preface.may_retry || preface.is_http2;
         let pooled = match upstream.application().filter(|_| may_reuse) {
-            Some(application) => self.take_pooled(&application.key, &secrets, time_limit).await,
+            Some(application) => {
+                self.take_pooled(&application.key, &secrets, time_limit)
+                    .await
+            }
             None => None,
         };
         let is_pooled = pooled.is_some();
         let connection = match pooled {
             Some(connection) => connection,
-            None => self.connect_upstream(&upstream, &secrets, time_limit).await?,
+            None => {
+                self.connect_upstream(&upstream, &secrets, time_limit)
+                    .await?
+            }
         };
         if let Some(application) = upstream.application() {
             // Each request is checked again. Failing here lets the gateway record the reason and try another agent.
@@ -163,9 +180,14 @@ impl ApplicationClient {
         secrets: &ResourceSecrets,
         time_limit: Duration,
     ) -> Option<UpstreamConnection> {
-        let mut connection = self.pool.take(key).filter(|idle| idle.tls_info().secrets == secrets.tls)?;
+        let mut connection = self
+            .pool
+            .take(key)
+            .filter(|idle| idle.tls_info().secrets == secrets.tls)?;
         let unchecked = connection.reuse(time_limit);
-        self.is_current_address(key, unchecked).await.then_some(connection)
+        self.is_current_address(key, unchecked)
+            .await
+            .then_some(connection)
     }
 
     /// Checks the address that [`UpstreamConnection::reuse`] returned, if any.
@@ -192,7 +214,9 @@ impl ApplicationClient {
             self.targets.probe(target, time_limit).await?;
             None
         } else {
-            self.connect_application(&application, &secrets, time_limit).await?.tls_peer()
+            self.connect_application(&application, &secrets, time_limit)
+                .await?
+                .tls_peer()
         };
         self.release_request_credential(&application, &secrets, peer.as_ref(), None, time_limit)
             .await
@@ -210,9 +234,10 @@ impl ApplicationClient {
             ResourceKind::Http(target, http) => Some(Upstream::Application(Box::new(
                 self.build_application(resource.as_str(), target, http, is_http2),
             ))),
-            ResourceKind::Folder(name) => {
-                Some(Upstream::Folder { name: name.clone(), resource: resource.clone() })
-            }
+            ResourceKind::Folder(name) => Some(Upstream::Folder {
+                name: name.clone(),
+                resource: resource.clone(),
+            }),
             ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
             ResourceKind::Tcp(_) | ResourceKind::Login(_) => None,
         }
@@ -234,7 +259,10 @@ impl ApplicationClient {
             authority: http.authority_for(target),
             is_http2,
         };
-        Application { http: http.clone(), key }
+        Application {
+            http: http.clone(),
+            key,
+        }
     }
 
     async fn connect_upstream(
@@ -245,17 +273,21 @@ impl ApplicationClient {
     ) -> Result<UpstreamConnection, LoginFailure> {
         let service = match upstream {
             Upstream::Application(application) => {
-                let stream = self.connect_application(application, secrets, time_limit).await?;
+                let stream = self
+                    .connect_application(application, secrets, time_limit)
+                    .await?;
                 let tls = TlsInfo {
                     channel_binding: stream.channel_binding(),
                     peer: stream.tls_peer(),
                     secrets: secrets.tls.clone(),
                 };
-                let peer = TcpPeer::new(stream.socket())
-                    .map_err(|error| DialFailure::from_connect_error(&application.key.target, error))?;
-                let connection = UpstreamConnection::handshake(stream, application.key.is_http2).await;
+                let peer = TcpPeer::new(stream.socket()).map_err(|error| {
+                    DialFailure::from_connect_error(&application.key.target, error)
+                })?;
                 let connection =
-                    connection.map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
+                    UpstreamConnection::handshake(stream, application.key.is_http2).await;
+                let connection = connection
+                    .map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
                 return Ok(connection.with_peer(peer, tls));
             }
             Upstream::Folder { name, resource } => LocalService::Folder { name, resource },
@@ -263,7 +295,9 @@ impl ApplicationClient {
         };
         let stream = self.services.connect(service, time_limit).await?;
         let connection = UpstreamConnection::handshake(stream, false).await;
-        connection.map_err(|error| LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}")))
+        connection.map_err(|error| {
+            LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}"))
+        })
     }
 
     async fn connect_application(
@@ -297,22 +331,39 @@ impl ApplicationClient {
         time_limit: Duration,
     ) -> Result<TargetStream, LoginFailure> {
         let socket = self.targets.dial(target, time_limit).await?;
-        let Some(verification) = verification else { return Ok(TargetStream::Plain(socket)) };
+        let Some(verification) = verification else {
+            return Ok(TargetStream::Plain(socket));
+        };
         let client_certificate = match certificate {
             Some(secret) => {
-                let invalid = |source| LoginFailure::Certificate { secret: secret.name().clone(), source };
-                Some(secret.release_as_client_certificate(target, server_name)?.map_err(invalid)?)
+                let invalid = |source| LoginFailure::Certificate {
+                    secret: secret.name().clone(),
+                    source,
+                };
+                Some(
+                    secret
+                        .release_as_client_certificate(target, server_name)?
+                        .map_err(invalid)?,
+                )
             }
             None => None,
         };
         let alpn = if is_http2 { "h2" } else { "http/1.1" };
         let handshake = timeout(
             time_limit,
-            tls::connect_with_client_cert(client_certificate, socket, server_name, &verification, Some(alpn)),
+            tls::connect_with_client_cert(
+                client_certificate,
+                socket,
+                server_name,
+                &verification,
+                Some(alpn),
+            ),
         )
         .await;
-        let stream =
-            handshake.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: time_limit })?;
+        let stream = handshake.map_err(|_| LoginFailure::Timeout {
+            target: target.to_string(),
+            after: time_limit,
+        })?;
         let tls_failure = |error: TargetTlsError| match (error, certificate) {
             (TargetTlsError::Untrusted(failure), Some(secret)) => {
                 let mut refusal =
@@ -320,7 +371,10 @@ impl ApplicationClient {
                 refusal.certificate = Some(Box::new(failure));
                 refusal.into()
             }
-            (error, _) => LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) },
+            (error, _) => LoginFailure::Login {
+                target: target.to_string(),
+                source: LoginError::Tls(error),
+            },
         };
         Ok(TargetStream::Tls(Box::new(stream.map_err(tls_failure)?)))
     }
@@ -338,5 +392,8 @@ impl From<LocalServiceError> for LoginFailure {
 }
 
 fn login_failure(target: &Target, reason: &str) -> LoginFailure {
-    LoginFailure::Login { target: target.to_string(), source: LoginError::Other(reason.to_owned()) }
+    LoginFailure::Login {
+        target: target.to_string(),
+        source: LoginError::Other(reason.to_owned()),
+    }
 }

@@ -31,7 +31,11 @@ impl EgressPolicy {
     pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
         let (names_tx, names) = watch::channel(Arc::default());
         let task = tokio::spawn(resolve_denied_names(config.clone(), names_tx));
-        Self { config, names, _lookup_task: Arc::new(AbortOnDropHandle::new(task)) }
+        Self {
+            config,
+            names,
+            _lookup_task: Arc::new(AbortOnDropHandle::new(task)),
+        }
     }
 
     /// Returns the current config.
@@ -84,11 +88,16 @@ async fn resolve_denied_names(
             let resolver = resolver.clone();
             lookups.spawn(async move {
                 let result = timeout(LOOKUP_TIMEOUT, resolver.resolve(&name)).await;
-                (name, result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+                (
+                    name,
+                    result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
+                )
             });
         }
         // At the concurrency limit, wait for a lookup to finish instead.
-        let due = cache.next_due().filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
+        let due = cache
+            .next_due()
+            .filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
         tokio::select! {
             Ok(()) = config.changed() => {}
             Some(Ok((name, result))) = lookups.join_next() => cache_denied_host_lookup(&mut cache, &name, result),

@@ -42,7 +42,11 @@ impl<'a> TargetFailover<'a> {
         time_limit: Duration,
         attempt: impl Fn(Cow<'a, Resource>, Duration) -> F,
     ) -> Result<T, LoginFailure> {
-        let Self { states, name, resource } = self;
+        let Self {
+            states,
+            name,
+            resource,
+        } = self;
         if resource.fallback_targets.is_empty() {
             return attempt(Cow::Borrowed(resource), time_limit).await;
         }
@@ -54,8 +58,11 @@ impl<'a> TargetFailover<'a> {
             let share = share_of(time_limit.saturating_sub(started.elapsed()), targets_left);
             let attempting = attempt(Cow::Owned(resource.with_only_target(target)), share);
             // Each step of an attempt has its own timeout. Together they must leave time for the next target.
-            let result =
-                if targets_left > 1 { timeout(share, attempting).await } else { Ok(attempting.await) };
+            let result = if targets_left > 1 {
+                timeout(share, attempting).await
+            } else {
+                Ok(attempting.await)
+            };
             let failure = match result {
                 Ok(Ok(value)) => {
                     // An open connection does not outweigh an application check that has failed meanwhile.
@@ -66,7 +73,11 @@ impl<'a> TargetFailover<'a> {
                 }
                 Ok(Err(failure)) if rules_out_other_targets(&failure) => return Err(failure),
                 Ok(Err(failure)) => failure,
-                Err(_) => DialFailure::Timeout { target: target.clone(), after: share }.into(),
+                Err(_) => DialFailure::Timeout {
+                    target: target.clone(),
+                    after: share,
+                }
+                .into(),
             };
             self.record_failure(target, &failure);
             if targets_left > 1 {
@@ -86,7 +97,9 @@ impl<'a> TargetFailover<'a> {
     ) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = self.resource;
         if resource.fallback_targets.is_empty() {
-            return check(Cow::Borrowed(resource), time_limit).await.map(|()| Vec::new());
+            return check(Cow::Borrowed(resource), time_limit)
+                .await
+                .map(|()| Vec::new());
         }
         let started = Instant::now();
         let targets: Vec<&Target> = resource.targets().collect();
@@ -105,7 +118,9 @@ impl<'a> TargetFailover<'a> {
                     self.record_pass(target);
                     has_passed = true;
                 }
-                Err(failure) if !has_passed && rules_out_other_targets(&failure) => return Err(failure),
+                Err(failure) if !has_passed && rules_out_other_targets(&failure) => {
+                    return Err(failure);
+                }
                 Err(failure) => {
                     self.record_failure(target, &failure);
                     if !has_passed && targets_left > 1 {
@@ -115,7 +130,11 @@ impl<'a> TargetFailover<'a> {
                 }
             }
         }
-        if has_passed { Ok(failures) } else { Err(combine_failures(failures)) }
+        if has_passed {
+            Ok(failures)
+        } else {
+            Err(combine_failures(failures))
+        }
     }
 
     /// Returns whether a session must run the application check before it uses `target`. That is the case if
@@ -126,14 +145,26 @@ impl<'a> TargetFailover<'a> {
     }
 
     pub(crate) fn record_pass(self, target: &Target) {
-        if self.states.record(self.name, self.resource, target, None, Instant::now()) {
+        if self
+            .states
+            .record(self.name, self.resource, target, None, Instant::now())
+        {
             tracing::info!(resource = %self.name, %target, "target recovered");
         }
     }
 
     fn record_failure(self, target: &Target, error: &LoginFailure) {
-        let failure = TargetFailure { cause: error.condition(), message: error.to_string() };
-        if self.states.record(self.name, self.resource, target, Some(failure), Instant::now()) {
+        let failure = TargetFailure {
+            cause: error.condition(),
+            message: error.to_string(),
+        };
+        if self.states.record(
+            self.name,
+            self.resource,
+            target,
+            Some(failure),
+            Instant::now(),
+        ) {
             tracing::warn!(resource = %self.name, %target, %error, "target failed, preferring the others");
         }
     }
@@ -150,14 +181,18 @@ fn share_of(remaining: Duration, targets_left: usize) -> Duration {
 }
 
 fn locks_accounts(resource: &Resource) -> bool {
-    resource.login_target().is_some_and(|server| backend_for(server.protocol).servers_lock_accounts())
+    resource
+        .login_target()
+        .is_some_and(|server| backend_for(server.protocol).servers_lock_accounts())
 }
 
 /// The targets share the account, and trying a wrong password on each could lock it.
 const fn rules_out_other_targets(failure: &LoginFailure) -> bool {
     matches!(
         failure,
-        LoginFailure::Rejected { .. } | LoginFailure::Withheld { .. } | LoginFailure::InvalidPreface(_)
+        LoginFailure::Rejected { .. }
+            | LoginFailure::Withheld { .. }
+            | LoginFailure::InvalidPreface(_)
     )
 }
 
@@ -168,9 +203,15 @@ fn combine_failures(mut failures: Vec<LoginFailure>) -> LoginFailure {
     messages.dedup();
     let is_temporary = |failure: &LoginFailure| failure.health_check_result() == CheckResult::Fail;
     let is_retryable = |failure: &LoginFailure| failure.open_result() != OpenResult::Denied;
-    let decisive = failures.iter().position(is_temporary).or_else(|| failures.iter().position(is_retryable));
+    let decisive = failures
+        .iter()
+        .position(is_temporary)
+        .or_else(|| failures.iter().position(is_retryable));
     let cause = Box::new(failures.swap_remove(decisive.unwrap_or(0)));
-    LoginFailure::AllTargets { cause, summary: messages.join("; ") }
+    LoginFailure::AllTargets {
+        cause,
+        summary: messages.join("; "),
+    }
 }
 
 #[cfg(test)]
@@ -184,27 +225,45 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_check_restores_a_target_that_failed_its_application_check() {
-        let yaml =
-            "resources: {r: {target: 'a:1', fallback_targets: ['b:1', 'c:1'], health_check: {path: /}}}";
+        let yaml = "resources: {r: {target: 'a:1', fallback_targets: ['b:1', 'c:1'], health_check: {path: /}}}";
         let config = warren_core::config::GroupConfig::parse("test", yaml).unwrap();
         let (name, resource) = config.resources.first_key_value().unwrap();
-        let failover = TargetFailover { states: &TargetStates::default(), name, resource };
+        let failover = TargetFailover {
+            states: &TargetStates::default(),
+            name,
+            resource,
+        };
         let needing_check = || -> Vec<_> {
-            resource.targets().filter(|target| failover.needs_check(target)).map(Target::host).collect()
+            resource
+                .targets()
+                .filter(|target| failover.needs_check(target))
+                .map(Target::host)
+                .collect()
         };
         let check_with_only = |passing: &str| {
             let checking = failover.check_all(TIME_LIMIT, |one, _| {
                 let target = one.target().unwrap().clone();
                 let is_passing = target.host() == passing;
-                let failure = LoginFailure::Check { target, source: CheckFailure::InvalidHttp };
+                let failure = LoginFailure::Check {
+                    target,
+                    source: CheckFailure::InvalidHttp,
+                };
                 std::future::ready(if is_passing { Ok(()) } else { Err(failure) })
             });
             checking.now_or_never().unwrap()
         };
-        let open = || failover.open(TIME_LIMIT, |one, _| std::future::ready(Ok(one.kind.to_string())));
+        let open = || {
+            failover.open(TIME_LIMIT, |one, _| {
+                std::future::ready(Ok(one.kind.to_string()))
+            })
+        };
 
         assert_eq!(needing_check(), ["a", "b", "c"]);
-        assert_eq!(check_with_only("b").unwrap().len(), 2, "targets after the passing one are checked too");
+        assert_eq!(
+            check_with_only("b").unwrap().len(),
+            2,
+            "targets after the passing one are checked too"
+        );
         assert_eq!(needing_check(), ["a", "c"]);
         assert_eq!(open().await.unwrap(), "b:1");
         assert!(check_with_only("none").is_err());
@@ -217,7 +276,11 @@ mod tests {
         let yaml = "resources: {r: {target: 'a:1', fallback_targets: ['b:1'], ldap: {user: 'cn=a', password: {secret: s}}}}";
         let config = warren_core::config::GroupConfig::parse("test", yaml).unwrap();
         let (name, resource) = config.resources.first_key_value().unwrap();
-        let failover = TargetFailover { states: &TargetStates::default(), name, resource };
+        let failover = TargetFailover {
+            states: &TargetStates::default(),
+            name,
+            resource,
+        };
         let logins = std::cell::RefCell::new(Vec::new());
         let checking = failover.check_all(TIME_LIMIT, |one, _| {
             logins.borrow_mut().push(one.login_target().is_some());

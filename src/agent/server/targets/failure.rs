@@ -42,7 +42,12 @@ pub(crate) enum DialFailure {
     #[error("failed to resolve `{host}`: {source}")]
     Dns { host: String, source: io::Error },
     #[error("{target} ({address}) is {}", describe_denial(*rule_set, denial))]
-    Denied { target: Target, address: IpAddr, rule_set: RuleSet, denial: EgressDenial },
+    Denied {
+        target: Target,
+        address: IpAddr,
+        rule_set: RuleSet,
+        denial: EgressDenial,
+    },
     #[error(
         "{target} ({address}) is denied because it is an agent's own peer or metrics port; use a different target"
     )]
@@ -95,7 +100,9 @@ impl DialFailure {
     /// be transient.
     pub(crate) const fn health_check_result(&self) -> CheckResult {
         match self {
-            Self::Paused | Self::Denied { .. } | Self::AgentListener { .. } => CheckResult::PermanentFail,
+            Self::Paused | Self::Denied { .. } | Self::AgentListener { .. } => {
+                CheckResult::PermanentFail
+            }
             _ => CheckResult::Fail,
         }
     }

@@ -15,7 +15,10 @@ use tokio::net::{TcpSocket, TcpStream};
 /// connection. Drop the returned stream without using it.
 ///
 /// Only Linux can withhold the ACK. On other systems, the application sees a connection that is reset.
-pub(super) async fn connect_half_open(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpStream> {
+pub(super) async fn connect_half_open(
+    socket: TcpSocket,
+    address: SocketAddr,
+) -> io::Result<TcpStream> {
     let options = SockRef::from(&socket);
     options.set_linger(Some(Duration::ZERO))?;
     #[cfg(target_os = "linux")]

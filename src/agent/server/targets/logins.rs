@@ -79,17 +79,28 @@ pub(crate) enum LoginFailure {
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error("{target} rejected the login for user `{user}`: {error}")]
-    Rejected { target: String, user: String, error: Box<ServerError> },
+    Rejected {
+        target: String,
+        user: String,
+        error: Box<ServerError>,
+    },
     #[error(
         "the password for user `{user}` was rejected {place}, so it was not sent to {target}; set the secret again"
     )]
-    Withheld { target: String, user: String, place: String },
+    Withheld {
+        target: String,
+        user: String,
+        place: String,
+    },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
     #[error(transparent)]
     NotAllowed(#[from] SecretNotAllowed),
     #[error("secret `{secret}` is not a valid client certificate: {source}")]
-    Certificate { secret: Name, source: ClientCertificateError },
+    Certificate {
+        secret: Name,
+        source: ClientCertificateError,
+    },
     #[error("{0}")]
     NotAvailable(String),
     #[error("{0}")]
@@ -99,7 +110,10 @@ pub(crate) enum LoginFailure {
     #[error("login to {target} timed out after {}", message_formatting::display_duration(*after))]
     Timeout { target: String, after: Duration },
     #[error("{target} {source}")]
-    Check { target: Target, source: CheckFailure },
+    Check {
+        target: Target,
+        source: CheckFailure,
+    },
     /// `cause` is the failure that stands for all of them.
     #[error("all targets failed: {summary}")]
     AllTargets { cause: Box<Self>, summary: String },
@@ -117,7 +131,9 @@ impl LoginFailure {
             | Self::Login { .. }
             | Self::Certificate { .. } => OpenResult::LoginFailed,
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
-            Self::NotAvailable(_) | Self::WrongFolder(_) | Self::Check { .. } => OpenResult::Refused,
+            Self::NotAvailable(_) | Self::WrongFolder(_) | Self::Check { .. } => {
+                OpenResult::Refused
+            }
             Self::InvalidPreface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
         }
@@ -136,11 +152,15 @@ impl LoginFailure {
             Self::NotAllowed(_) => ConditionKind::SecretNotAllowed,
             Self::NotAvailable(_) => ConditionKind::ServiceMissing,
             Self::WrongFolder(_) => ConditionKind::WrongFolder,
-            Self::Check { source: CheckFailure::NotWritable, .. } => ConditionKind::TargetNotWritable,
+            Self::Check {
+                source: CheckFailure::NotWritable,
+                ..
+            } => ConditionKind::TargetNotWritable,
             Self::Check { .. } => ConditionKind::HealthCheckFailed,
-            Self::Rejected { .. } | Self::Withheld { .. } | Self::Login { .. } | Self::InvalidPreface(_) => {
-                ConditionKind::LoginFailed
-            }
+            Self::Rejected { .. }
+            | Self::Withheld { .. }
+            | Self::Login { .. }
+            | Self::InvalidPreface(_) => ConditionKind::LoginFailed,
         }
     }
 
@@ -164,7 +184,12 @@ impl LoginFailure {
 
 impl LoginClient {
     pub(crate) fn new(targets: TargetDialer, secrets: SecretStore) -> Self {
-        Self { targets, secrets, passwords: Arc::default(), greetings: GreetingCache::default() }
+        Self {
+            targets,
+            secrets,
+            passwords: Arc::default(),
+            greetings: GreetingCache::default(),
+        }
     }
 
     /// Forgets the earlier values of every secret for which `exists` returns false.
@@ -173,16 +198,23 @@ impl LoginClient {
     }
 
     /// Fails if the login is bound to fail, and connecting in vain could make the server block this host.
-    pub(crate) async fn check_before_connecting(&self, resource: &LoginTarget) -> Result<(), LoginFailure> {
+    pub(crate) async fn check_before_connecting(
+        &self,
+        resource: &LoginTarget,
+    ) -> Result<(), LoginFailure> {
         if !backend_for(resource.protocol).servers_block_hosts() {
             return Ok(());
         }
-        LoginContext::new(self, resource, LoginCaller::default(), Duration::ZERO).precheck_password().await
+        LoginContext::new(self, resource, LoginCaller::default(), Duration::ZERO)
+            .precheck_password()
+            .await
     }
 
     /// Waits while it is another agent's turn to try a new password (see [`password_trial`]).
     pub(crate) async fn wait_for_password_trial(&self, server: &LoginTarget) {
-        let Some(password) = self.load_lockable_password(server).await else { return };
+        let Some(password) = self.load_lockable_password(server).await else {
+            return;
+        };
         let mut views = self.targets.watch_view();
         while let TrialAdvice::Wait { until } = self.advise_on_password(server, &password) {
             if !matches!(timeout_at(until.into(), views.changed()).await, Ok(Ok(()))) {
@@ -197,8 +229,15 @@ impl LoginClient {
         let stored_at_ms = password.stored_at_ms()?;
         let view = self.targets.watch_view().borrow().clone();
         let targets = SharedAccount::find(&view, server).targets();
-        let result = self.passwords.lock().account_result(server.login.user.as_str(), &targets, &password)?;
-        Some(PasswordResult { stored_at_ms, is_accepted: result == AccountResult::Accepted })
+        let result = self.passwords.lock().account_result(
+            server.login.user.as_str(),
+            &targets,
+            &password,
+        )?;
+        Some(PasswordResult {
+            stored_at_ms,
+            is_accepted: result == AccountResult::Accepted,
+        })
     }
 
     /// Returns the password if the server locks accounts. The login itself reports an unavailable secret.
@@ -206,7 +245,10 @@ impl LoginClient {
         if !backend_for(server.protocol).servers_lock_accounts() {
             return None;
         }
-        self.secrets.get(&server.login.password.secret, false).await.ok()
+        self.secrets
+            .get(&server.login.password.secret, false)
+            .await
+            .ok()
     }
 
     /// Decides whether to send `password`, by what the account's other targets and the other agents have seen.
@@ -220,10 +262,12 @@ impl LoginClient {
         let trial = history.trial(user, password, now);
         match (own_result, password.stored_at_ms()) {
             _ if trial.is_previous_rejected => TrialAdvice::Try,
-            (_, Some(stored_at_ms)) if account.is_accepted_on_any_agent(stored_at_ms) => TrialAdvice::Try,
-            (Some(AccountResult::Rejected { target }), _) => {
-                TrialAdvice::Withhold { place: format!("by {target}") }
+            (_, Some(stored_at_ms)) if account.is_accepted_on_any_agent(stored_at_ms) => {
+                TrialAdvice::Try
             }
+            (Some(AccountResult::Rejected { target }), _) => TrialAdvice::Withhold {
+                place: format!("by {target}"),
+            },
             (Some(AccountResult::Accepted), _) | (None, None) => TrialAdvice::Try,
             (None, Some(stored_at_ms)) => account.advise(stored_at_ms, trial.first_seen, now),
         }
@@ -253,7 +297,8 @@ impl LoginClient {
         let context = LoginContext::new(self, resource, caller, time_limit);
         context.precheck_password().await?;
         let socket = context.dial(&resource.target).await?;
-        let login = log_in_with_password_retry(socket, Operation::Probe, context, time_limit).await?;
+        let login =
+            log_in_with_password_retry(socket, Operation::Probe, context, time_limit).await?;
         match login.outcome {
             Err(error) if error.cause != ErrorCause::Other => {
                 Err(login.context.login_rejected_failure(error))
@@ -272,8 +317,14 @@ impl TargetLogin {
     /// Completes the login and sends its result to the client on `session`. Returns the connection to the
     /// server, or `None` if the request is already finished. If the login fails, sends the reason to the
     /// client and returns an error.
-    pub(crate) async fn complete(self, session: &mut SessionStream) -> io::Result<Option<ProxyStream>> {
-        let Self { mut outcome, mut context } = self;
+    pub(crate) async fn complete(
+        self,
+        session: &mut SessionStream,
+    ) -> io::Result<Option<ProxyStream>> {
+        let Self {
+            mut outcome,
+            mut context,
+        } = self;
         let (response, reason) = loop {
             let pending = match outcome {
                 Ok(LoginOutcome::LoggedIn { stream, response }) => {
@@ -290,7 +341,10 @@ impl TargetLogin {
                 Ok(outcome) => outcome,
                 Err(failure) => {
                     abort_login(session, failure.open_result(), &failure.to_string());
-                    return Err(io::Error::new(io::ErrorKind::ConnectionRefused, failure.to_string()));
+                    return Err(io::Error::new(
+                        io::ErrorKind::ConnectionRefused,
+                        failure.to_string(),
+                    ));
                 }
             };
         };
@@ -318,7 +372,10 @@ async fn log_in_with_password_retry(
         loop {
             let result = match operation {
                 Operation::LogIn { preface } => backend.log_in(socket, preface, &mut context).await,
-                Operation::Probe => backend.probe(socket, &mut context).await.map(|()| LoginOutcome::Done),
+                Operation::Probe => backend
+                    .probe(socket, &mut context)
+                    .await
+                    .map(|()| LoginOutcome::Done),
             };
             match result {
                 Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
@@ -331,11 +388,19 @@ async fn log_in_with_password_retry(
             }
         }
     };
-    timeout(time_limit, attempts).await.unwrap_or(Err(LoginFailure::Timeout { target, after: time_limit }))
+    timeout(time_limit, attempts)
+        .await
+        .unwrap_or(Err(LoginFailure::Timeout {
+            target,
+            after: time_limit,
+        }))
 }
 
 impl From<io::Error> for LoginFailure {
     fn from(source: io::Error) -> Self {
-        Self::Login { target: "the target".to_owned(), source: source.into() }
+        Self::Login {
+            target: "the target".to_owned(),
+            source: source.into(),
+        }
     }
 }

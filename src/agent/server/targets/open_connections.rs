@@ -66,13 +66,20 @@ impl OpenConnections {
         let local = table.entry(&target);
         local.sessions.insert(id, (meter, 0));
         local.usage.record_open(Instant::now());
-        ConnectionGuard { connections: self.clone(), target, id }
+        ConnectionGuard {
+            connections: self.clone(),
+            target,
+            id,
+        }
     }
 
     pub(crate) fn remote_reports(&self) -> RemoteReports {
         let mut table = self.0.lock();
         table.last_id += 1;
-        RemoteReports { connections: self.clone(), id: table.last_id }
+        RemoteReports {
+            connections: self.clone(),
+            id: table.last_id,
+        }
     }
 
     /// Calls `decide` with this agent's usage of a resource's target, and the highest occupancy that another
@@ -85,7 +92,11 @@ impl OpenConnections {
     ) -> T {
         let mut table = self.0.lock();
         let key = (resource.clone(), target.clone());
-        let others = table.remote.values().filter_map(|busy| busy.get(&key).copied()).max();
+        let others = table
+            .remote
+            .values()
+            .filter_map(|busy| busy.get(&key).copied())
+            .max();
         let local = table.entry(target);
         local.sample(usize::MAX, Instant::now());
         decide(&mut local.usage, others)
@@ -104,13 +115,19 @@ impl OpenConnections {
 
     /// Forgets the unused targets that are no longer `configured`.
     pub(crate) fn retain(&self, configured: &BTreeSet<&Target>) {
-        self.0.lock().local.retain(|target, local| configured.contains(target) || !local.sessions.is_empty());
+        self.0
+            .lock()
+            .local
+            .retain(|target, local| configured.contains(target) || !local.sessions.is_empty());
     }
 }
 
 impl ConnectionTable {
     fn entry(&mut self, target: &Target) -> &mut TargetConnections {
-        let new = || TargetConnections { usage: TargetUsage::new(target.port()), sessions: BTreeMap::new() };
+        let new = || TargetConnections {
+            usage: TargetUsage::new(target.port()),
+            sessions: BTreeMap::new(),
+        };
         self.local.entry(target.clone()).or_insert_with(new)
     }
 }
@@ -166,10 +183,16 @@ mod tests {
         let connections = OpenConnections::default();
         let name: Name = "plc".parse().unwrap();
         let target: Target = "plc:502".parse().unwrap();
-        let is_checked =
-            || connections.with_usage(&name, &target, |usage, others| usage.begin_check(others).is_some());
+        let is_checked = || {
+            connections.with_usage(&name, &target, |usage, others| {
+                usage.begin_check(others).is_some()
+            })
+        };
         let session = connections.track(target.clone(), Arc::default());
-        assert_eq!((connections.sample()[&target], is_checked()), (Some(Occupancy::Full), false));
+        assert_eq!(
+            (connections.sample()[&target], is_checked()),
+            (Some(Occupancy::Full), false)
+        );
         drop(session);
         assert!(connections.sample().is_empty() && is_checked());
         let gateway = connections.remote_reports();

@@ -111,8 +111,13 @@ impl HealthChecker {
         let (report, report_rx) = watch::channel(HealthReport::default());
         let scheduler = ProbeScheduler::default();
         let in_flight = JoinSet::new();
-        let prober =
-            Prober { targets, logins, applications, config: config.clone(), results: scheduler.subscribe() };
+        let prober = Prober {
+            targets,
+            logins,
+            applications,
+            config: config.clone(),
+            results: scheduler.subscribe(),
+        };
         let checker = Self {
             group,
             config,
@@ -124,7 +129,13 @@ impl HealthChecker {
             report,
             in_use: BTreeMap::new(),
         };
-        (checker, HealthCheckerChannels { dial_outcomes: outcomes_tx, report: report_rx })
+        (
+            checker,
+            HealthCheckerChannels {
+                dial_outcomes: outcomes_tx,
+                report: report_rx,
+            },
+        )
     }
 
     /// Subscribes to this agent's own health results, which are available even without quorum.
@@ -138,7 +149,10 @@ impl HealthChecker {
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut reporting = JoinSet::new();
-        reporting.spawn(report_health_to_group(self.group.clone(), self.scheduler.subscribe()));
+        reporting.spawn(report_health_to_group(
+            self.group.clone(),
+            self.scheduler.subscribe(),
+        ));
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
         let mut samples = interval(SESSION_SAMPLE_INTERVAL);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -154,8 +168,12 @@ impl HealthChecker {
                         .set(f64::NAN);
                 }
                 if applied.replace(view.state.revision) != Some(view.state.revision) {
-                    let targets =
-                        view.state.config.resources.values().flat_map(|resource| resource.targets());
+                    let targets = view
+                        .state
+                        .config
+                        .resources
+                        .values()
+                        .flat_map(|resource| resource.targets());
                     self.prober.targets.connections.retain(&targets.collect());
                     self.prober.targets.resolved.mark_changed();
                     self.prober.targets.states.mark_changed();
@@ -205,8 +223,9 @@ impl HealthChecker {
     fn forget_deleted_secrets(&self) {
         let view = self.view.borrow().clone();
         let config = self.config.borrow().clone();
-        let exists =
-            |name: &Name| view.state.secrets.contains_key(name) || config.secrets.local.contains_key(name);
+        let exists = |name: &Name| {
+            view.state.secrets.contains_key(name) || config.secrets.local.contains_key(name)
+        };
         self.prober.logins.retain_secrets(exists);
         self.prober.applications.retain_secrets(exists);
     }
@@ -217,7 +236,11 @@ impl HealthChecker {
         if in_use == self.in_use {
             return false;
         }
-        for freed in self.in_use.keys().filter(|target| !in_use.contains_key(*target)) {
+        for freed in self
+            .in_use
+            .keys()
+            .filter(|target| !in_use.contains_key(*target))
+        {
             self.scheduler.recheck_if_unhealthy(freed, Instant::now());
         }
         self.in_use = in_use;
@@ -229,7 +252,13 @@ impl HealthChecker {
     fn publish_addresses(&self) {
         let configured = || {
             let view = self.view.borrow().clone();
-            view.state.config.resources.values().flat_map(|resource| resource.targets()).cloned().collect()
+            view.state
+                .config
+                .resources
+                .values()
+                .flat_map(|resource| resource.targets())
+                .cloned()
+                .collect()
         };
         if let Some(addresses) = self.prober.targets.resolved.take_update(configured) {
             self.report.send_if_modified(|report| {
@@ -242,11 +271,19 @@ impl HealthChecker {
     fn publish_failing_targets(&self) {
         let view = self.view.borrow().clone();
         let resources = &view.state.config.resources;
-        let find_resource = |name: &Name| resources.get(name).filter(|_| view.state.selects(view.me, name));
-        let Some(mut failing) = self.prober.targets.states.take_update(find_resource) else { return };
+        let find_resource = |name: &Name| {
+            resources
+                .get(name)
+                .filter(|_| view.state.selects(view.me, name))
+        };
+        let Some(mut failing) = self.prober.targets.states.take_update(find_resource) else {
+            return;
+        };
         // Without health checks, nothing would notice that an unused target has recovered.
         failing.retain(|(name, _), _| {
-            resources.get(name).is_some_and(|known| known.probe != HealthCheckMode::Off)
+            resources
+                .get(name)
+                .is_some_and(|known| known.probe != HealthCheckMode::Off)
         });
         self.report.send_if_modified(|report| {
             std::mem::replace(&mut report.failing_targets, failing) != report.failing_targets
@@ -264,7 +301,8 @@ impl HealthChecker {
                 }
             }
         }
-        self.report.send_if_modified(|report| std::mem::replace(&mut report.busy, busy) != report.busy);
+        self.report
+            .send_if_modified(|report| std::mem::replace(&mut report.busy, busy) != report.busy);
     }
 
     /// Passes changed results on to the gateways and the metrics. `failure` is the cause of a check that has
@@ -296,29 +334,57 @@ impl HealthChecker {
                 let cause = result.as_ref().err().map(LoginFailure::condition);
                 let (evidence, detail) = match result {
                     Ok(_) => (CheckResult::Pass, String::new()),
-                    Err(failure) => (failure.health_check_result(), truncate_message(failure.to_string())),
+                    Err(failure) => (
+                        failure.health_check_result(),
+                        truncate_message(failure.to_string()),
+                    ),
                 };
                 let password = match &kind {
                     ResourceKind::Login(server) => prober.logins.password_result(server).await,
                     _ => None,
                 };
-                CompletedProbe { name, kind, evidence, detail, cause, password }
+                CompletedProbe {
+                    name,
+                    kind,
+                    evidence,
+                    detail,
+                    cause,
+                    password,
+                }
             });
         }
     }
 
     fn next_due(&self) -> Option<Instant> {
         // At the concurrency limit, wait for a probe to finish instead.
-        if self.in_flight.len() < MAX_CONCURRENT_PROBES { self.scheduler.next_due() } else { None }
+        if self.in_flight.len() < MAX_CONCURRENT_PROBES {
+            self.scheduler.next_due()
+        } else {
+            None
+        }
     }
 
     fn record_result(&mut self, probe: CompletedProbe) {
-        let CompletedProbe { name, kind, evidence, detail, cause, password } = probe;
+        let CompletedProbe {
+            name,
+            kind,
+            evidence,
+            detail,
+            cause,
+            password,
+        } = probe;
         self.scheduler.record_password(&name, &kind, password);
         let interval = self.config.borrow().probe_interval;
         let now = Instant::now();
-        let changed =
-            self.scheduler.record_probe(&name, &kind, evidence, &detail, interval, now, rand::random());
+        let changed = self.scheduler.record_probe(
+            &name,
+            &kind,
+            evidence,
+            &detail,
+            interval,
+            now,
+            rand::random(),
+        );
         tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
         self.log_health_and_update_gauge(&name, changed, &detail);
         self.publish_results(cause.map(|cause| (name, cause)));
@@ -338,7 +404,8 @@ impl HealthChecker {
                 HealthState::Suspect => 0.5,
                 HealthState::Down => 0.0,
             };
-            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string()).set(gauge_value);
+            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string())
+                .set(gauge_value);
         }
     }
 }
@@ -375,8 +442,10 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
     let mut views = group.watch_view();
     let mut backoff = Backoff::STANDARD;
     loop {
-        let pending =
-            scheduler::unreported_health_changes(&results.borrow_and_update(), &views.borrow_and_update());
+        let pending = scheduler::unreported_health_changes(
+            &results.borrow_and_update(),
+            &views.borrow_and_update(),
+        );
         if pending.is_empty() {
             tokio::select! {
                 Ok(()) = results.changed() => {}
@@ -392,7 +461,10 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
             continue;
         }
         let request = RequestId(rand::random());
-        let error = match group.propose(request, GroupCommand::Health { changes }, REPORT_TIMEOUT).await {
+        let error = match group
+            .propose(request, GroupCommand::Health { changes }, REPORT_TIMEOUT)
+            .await
+        {
             Ok(Ok(_)) => {
                 backoff = Backoff::STANDARD;
                 continue;
@@ -400,7 +472,10 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
             Ok(Err(rejection)) => rejection.to_string(),
             Err(error) => error.to_string(),
         };
-        tracing::debug!(error, "failed to report resource health to the group, retrying");
+        tracing::debug!(
+            error,
+            "failed to report resource health to the group, retrying"
+        );
         sleep(backoff.next_delay(rand::random())).await;
     }
 }

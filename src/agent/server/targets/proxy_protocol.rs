@@ -45,8 +45,17 @@ pub(super) fn encode_header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
         }
         TCP_OVER_IPV6
     };
-    addresses.extend(endpoints.iter().flat_map(|endpoint| endpoint.port().to_be_bytes()));
-    header.extend([VERSION_AND_COMMAND, family, 0, u8::try_from(addresses.len()).unwrap_or(u8::MAX)]);
+    addresses.extend(
+        endpoints
+            .iter()
+            .flat_map(|endpoint| endpoint.port().to_be_bytes()),
+    );
+    header.extend([
+        VERSION_AND_COMMAND,
+        family,
+        0,
+        u8::try_from(addresses.len()).unwrap_or(u8::MAX),
+    ]);
     header.extend(addresses);
     header
 }
@@ -57,11 +66,15 @@ mod tests {
 
     #[test]
     fn header_encodes_both_addresses_in_one_family() {
-        let encode =
-            |caller: &str, target: &str| encode_header(caller.parse().unwrap(), target.parse().unwrap());
+        let encode = |caller: &str, target: &str| {
+            encode_header(caller.parse().unwrap(), target.parse().unwrap())
+        };
         let plain = encode("10.1.2.3:258", "10.0.0.9:5432");
         assert_eq!(plain[..12], SIGNATURE);
-        assert_eq!(plain[12..], [0x21, 0x11, 0, 12, 10, 1, 2, 3, 10, 0, 0, 9, 1, 2, 21, 56]);
+        assert_eq!(
+            plain[12..],
+            [0x21, 0x11, 0, 12, 10, 1, 2, 3, 10, 0, 0, 9, 1, 2, 21, 56]
+        );
         // A dual-stack listener reports IPv4 callers in this form.
         assert_eq!(encode("[::ffff:10.1.2.3]:258", "10.0.0.9:5432"), plain);
         let mixed = encode("[2001:db8::1]:258", "10.0.0.9:5432");

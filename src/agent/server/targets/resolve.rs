@@ -19,7 +19,9 @@ impl CanonicalResolver {
     pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let mut addresses = self.0.resolve(host).await?;
         let mut seen = BTreeSet::new();
-        addresses.iter_mut().for_each(|ip| *ip = canonical_destination(*ip));
+        addresses
+            .iter_mut()
+            .for_each(|ip| *ip = canonical_destination(*ip));
         addresses.retain(|ip| seen.insert(*ip));
         Ok(addresses)
     }

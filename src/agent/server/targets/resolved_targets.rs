@@ -30,7 +30,11 @@ impl ResolvedTargets {
         let addresses: BTreeSet<_> = addresses.iter().copied().collect();
         let mut latest = self.0.lock();
         let has_room = latest.addresses.len() < MAX_RESOURCES;
-        if latest.addresses.get(target).map_or(has_room, |known| *known != addresses) {
+        if latest
+            .addresses
+            .get(target)
+            .map_or(has_room, |known| *known != addresses)
+        {
             latest.addresses.insert(target.clone(), addresses);
             latest.has_changed = true;
         }
@@ -52,7 +56,9 @@ impl ResolvedTargets {
         }
         let configured = configured();
         let mut latest = self.0.lock();
-        latest.addresses.retain(|target, _| configured.contains(target));
+        latest
+            .addresses
+            .retain(|target, _| configured.contains(target));
         Some(latest.addresses.clone())
     }
 
@@ -76,10 +82,20 @@ mod tests {
         for target in [&named, &literal, &other] {
             resolved.record(target, &[a, b]);
         }
-        assert_eq!(resolved.take_update(configured), Some([(named.clone(), [a, b].into())].into()));
+        assert_eq!(
+            resolved.take_update(configured),
+            Some([(named.clone(), [a, b].into())].into())
+        );
         resolved.record(&named, &[b, a]);
-        assert_eq!(resolved.take_update(configured), None, "the order does not matter");
+        assert_eq!(
+            resolved.take_update(configured),
+            None,
+            "the order does not matter"
+        );
         resolved.record(&named, &[b]);
-        assert_eq!(resolved.take_update(configured), Some([(named.clone(), [b].into())].into()));
+        assert_eq!(
+            resolved.take_update(configured),
+            Some([(named.clone(), [b].into())].into())
+        );
     }
 }

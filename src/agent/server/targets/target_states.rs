@@ -53,7 +53,9 @@ impl TargetStates {
     ) -> Vec<&'a Target> {
         let mut latest = self.0.lock();
         let (mut working, failing): (Vec<_>, Vec<_>) = resource.targets().partition(|target| {
-            let failed = latest.get(name, resource, target).filter(|result| result.failure.is_some());
+            let failed = latest
+                .get(name, resource, target)
+                .filter(|result| result.failure.is_some());
             let Some(result) = failed else { return true };
             let is_due = now.saturating_duration_since(result.tried_at) >= RETRY_INTERVAL;
             if is_due {
@@ -70,17 +72,26 @@ impl TargetStates {
         if resource.fallback_targets.is_empty() {
             return resource.target();
         }
-        resource.targets().find(|target| !self.is_failing(name, resource, target)).or(resource.target())
+        resource
+            .targets()
+            .find(|target| !self.is_failing(name, resource, target))
+            .or(resource.target())
     }
 
     /// Returns whether the target's latest result is a failure. A target without a result is not failing.
     pub(crate) fn is_failing(&self, name: &Name, resource: &Resource, target: &Target) -> bool {
-        self.0.lock().get(name, resource, target).is_some_and(|result| result.failure.is_some())
+        self.0
+            .lock()
+            .get(name, resource, target)
+            .is_some_and(|result| result.failure.is_some())
     }
 
     /// Returns whether the target's latest result is a pass.
     pub(crate) fn has_passed(&self, name: &Name, resource: &Resource, target: &Target) -> bool {
-        self.0.lock().get(name, resource, target).is_some_and(|result| result.failure.is_none())
+        self.0
+            .lock()
+            .get(name, resource, target)
+            .is_some_and(|result| result.failure.is_none())
     }
 
     /// Records a failure, or a pass if `failure` is `None`. Returns whether the target has started or stopped
@@ -94,11 +105,19 @@ impl TargetStates {
         now: Instant,
     ) -> bool {
         let mut latest = self.0.lock();
-        let previous = latest.get(name, resource, target).map(|result| result.failure.take());
+        let previous = latest
+            .get(name, resource, target)
+            .map(|result| result.failure.take());
         latest.has_changed |= previous.as_ref() != Some(&failure);
         let is_transition = previous.flatten().is_some() != failure.is_some();
-        let result = TargetResult { settings: hash_settings(resource), failure, tried_at: now };
-        latest.results.insert((name.clone(), target.clone()), result);
+        let result = TargetResult {
+            settings: hash_settings(resource),
+            failure,
+            tried_at: now,
+        };
+        latest
+            .results
+            .insert((name.clone(), target.clone()), result);
         is_transition
     }
 
@@ -112,11 +131,15 @@ impl TargetStates {
         if !std::mem::take(&mut latest.has_changed) {
             return None;
         }
-        latest
-            .results
-            .retain(|(name, _), result| find_resource(name).map(hash_settings) == Some(result.settings));
+        latest.results.retain(|(name, _), result| {
+            find_resource(name).map(hash_settings) == Some(result.settings)
+        });
         let results = latest.results.iter();
-        Some(results.filter_map(|(key, result)| Some((key.clone(), result.failure.clone()?))).collect())
+        Some(
+            results
+                .filter_map(|(key, result)| Some((key.clone(), result.failure.clone()?)))
+                .collect(),
+        )
     }
 
     /// Makes the next [`Self::take_update`] forget the results that a config change has made obsolete.
@@ -126,7 +149,12 @@ impl TargetStates {
 }
 
 impl LatestResults {
-    fn get(&mut self, name: &Name, resource: &Resource, target: &Target) -> Option<&mut TargetResult> {
+    fn get(
+        &mut self,
+        name: &Name,
+        resource: &Resource,
+        target: &Target,
+    ) -> Option<&mut TargetResult> {
         let result = self.results.get_mut(&(name.clone(), target.clone()))?;
         (result.settings == hash_settings(resource)).then_some(result)
     }
@@ -135,7 +163,12 @@ impl LatestResults {
 /// Identifies the settings under which a result holds. A check that finishes after they have changed does not count.
 fn hash_settings(resource: &Resource) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (&resource.kind, &resource.fallback_targets, &resource.application_check).hash(&mut hasher);
+    (
+        &resource.kind,
+        &resource.fallback_targets,
+        &resource.application_check,
+    )
+        .hash(&mut hasher);
     hasher.finish()
 }
 
@@ -150,11 +183,17 @@ mod tests {
     }
 
     fn resource() -> Resource {
-        Resource { fallback_targets: vec!["b:1".parse().unwrap()], ..Resource::new("a:1".parse().unwrap()) }
+        Resource {
+            fallback_targets: vec!["b:1".parse().unwrap()],
+            ..Resource::new("a:1".parse().unwrap())
+        }
     }
 
     fn refused() -> Option<TargetFailure> {
-        Some(TargetFailure { cause: ConditionKind::TargetDown, message: "refused".into() })
+        Some(TargetFailure {
+            cause: ConditionKind::TargetDown,
+            message: "refused".into(),
+        })
     }
 
     #[test]
@@ -178,7 +217,10 @@ mod tests {
     fn results_hold_only_for_the_settings_that_were_checked() {
         let [a, b] = ["a:1", "b:1"].map(|text| text.parse::<Target>().unwrap());
         let old = resource();
-        let new = Resource { application_check: Some(ApplicationCheck::Writable), ..resource() };
+        let new = Resource {
+            application_check: Some(ApplicationCheck::Writable),
+            ..resource()
+        };
         let states = TargetStates::default();
         assert!(!states.has_passed(&db(), &old, &a));
         states.record(&db(), &old, &a, None, Instant::now());
@@ -186,8 +228,15 @@ mod tests {
         assert!(states.has_passed(&db(), &old, &a) && !states.has_passed(&db(), &new, &a));
         assert_eq!(states.take_update(|_| Some(&old)).unwrap().len(), 1);
         states.record(&db(), &old, &b, refused(), Instant::now());
-        assert_eq!(states.take_update(|_| Some(&old)), None, "the same failure is reported once");
+        assert_eq!(
+            states.take_update(|_| Some(&old)),
+            None,
+            "the same failure is reported once"
+        );
         states.mark_changed();
-        assert_eq!(states.take_update(|_| Some(&new)), Some(FailingTargets::new()));
+        assert_eq!(
+            states.take_update(|_| Some(&new)),
+            Some(FailingTargets::new())
+        );
     }
 }

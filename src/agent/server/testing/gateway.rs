@@ -30,7 +30,9 @@ use tower::ServiceExt;
 use warren_api::v1::{self, enrollment_server::EnrollmentServer};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{PeerIdentity, SwappableKey, TrustStore, tls};
-use warren_tunnel::{Budget, Config, Hello, TunnelHandle, TunnelRole, accept_websocket, echo::check_echo};
+use warren_tunnel::{
+    Budget, Config, Hello, TunnelHandle, TunnelRole, accept_websocket, echo::check_echo,
+};
 
 use super::{TEST_TIMEOUT, TestSite};
 
@@ -76,26 +78,42 @@ impl FakeGateway {
         let names = ["127.0.0.1".to_owned()];
         let now = SystemTime::now();
         let day = Duration::from_secs(86_400);
-        let (issued, key) =
-            site.authority.issue_gateway(GatewayId::from_random(1), &names, now, day).unwrap();
+        let (issued, key) = site
+            .authority
+            .issue_gateway(GatewayId::from_random(1), &names, now, day)
+            .unwrap();
         let certificate = SwappableKey::new(&issued.pem, key.to_rustls()).unwrap();
         let trust = TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
         let tls = tls::gateway_server_config(certificate, trust, &["h2", "http/1.1"]).unwrap();
         let (tunnels_tx, tunnels) = mpsc::channel(16);
         let group = GroupId::from_random(group);
-        let inner = Arc::new(FakeGatewayInner { site, group, state: Mutex::default(), tunnels: tunnels_tx });
-        let routes = Routes::new(EnrollmentServer::new(Enrollment(inner.clone()))).into_axum_router();
+        let inner = Arc::new(FakeGatewayInner {
+            site,
+            group,
+            state: Mutex::default(),
+            tunnels: tunnels_tx,
+        });
+        let routes =
+            Routes::new(EnrollmentServer::new(Enrollment(inner.clone()))).into_axum_router();
         let app = Router::new()
             .route(accept_websocket::PATH, get(handle_tunnel_upgrade))
             .with_state(inner.clone())
             .merge(routes);
         tokio::spawn(accept_loop(listener, TlsAcceptor::from(tls), app));
-        Self { url, ca, tunnels, inner }
+        Self {
+            url,
+            ca,
+            tunnels,
+            inner,
+        }
     }
 
     /// Waits for the next tunnel and verifies it with an echo.
     pub(crate) async fn next_tunnel(&mut self) -> TunnelHandle {
-        let handle = tokio::time::timeout(TEST_TIMEOUT, self.tunnels.recv()).await.unwrap().unwrap();
+        let handle = tokio::time::timeout(TEST_TIMEOUT, self.tunnels.recv())
+            .await
+            .unwrap()
+            .unwrap();
         check_echo(&handle, TEST_TIMEOUT).await.unwrap();
         handle
     }
@@ -138,8 +156,11 @@ async fn accept_loop(listener: TcpListener, acceptor: TlsAcceptor, app: Router) 
         let acceptor = acceptor.clone();
         let app = app.clone();
         tokio::spawn(async move {
-            let Ok(stream) = acceptor.accept(socket).await else { return };
-            let peer = PeerIdentity::from_chain(stream.get_ref().1.peer_certificates(), SystemTime::now());
+            let Ok(stream) = acceptor.accept(socket).await else {
+                return;
+            };
+            let peer =
+                PeerIdentity::from_chain(stream.get_ref().1.peer_certificates(), SystemTime::now());
             let app = app.map_request(move |mut request: hyper::Request<hyper::body::Incoming>| {
                 if let Ok(peer) = &peer {
                     request.extensions_mut().insert(peer.clone());
@@ -148,15 +169,24 @@ async fn accept_loop(listener: TcpListener, acceptor: TlsAcceptor, app: Router) 
             });
             let builder = auto::Builder::new(TokioExecutor::new());
             let service = TowerToHyperService::new(app);
-            let _ = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
+            let _ = builder
+                .serve_connection_with_upgrades(TokioIo::new(stream), service)
+                .await;
         });
     }
 }
 
-async fn handle_tunnel_upgrade(State(inner): State<Arc<FakeGatewayInner>>, mut request: Request) -> Response {
+async fn handle_tunnel_upgrade(
+    State(inner): State<Arc<FakeGatewayInner>>,
+    mut request: Request,
+) -> Response {
     let rejection = |status: u16, reason: &str, text: &str| {
         let body = Body::from(text.to_owned());
-        Response::builder().status(status).header("warren-reason", reason).body(body).unwrap()
+        Response::builder()
+            .status(status)
+            .header("warren-reason", reason)
+            .body(body)
+            .unwrap()
     };
     if request.extensions().get::<PeerIdentity>().is_none() {
         return rejection(401, "no_certificate", "peer showed no certificate");
@@ -169,7 +199,10 @@ async fn handle_tunnel_upgrade(State(inner): State<Arc<FakeGatewayInner>>, mut r
         Err(error) => return rejection(400, "invalid_upgrade", &error.to_string()),
     };
     tokio::spawn(async move {
-        let upgraded = upgrading.into_stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
+        let upgraded = upgrading
+            .into_stream::<tokio_rustls::server::TlsStream<TcpStream>>()
+            .await
+            .unwrap();
         let hello = Hello::new(1, 0, 0);
         let budget = Budget::default();
         let (handle, driver) = warren_tunnel::run(
@@ -199,7 +232,8 @@ impl Enrollment {
 
 fn authenticated_agent<T>(request: &tonic::Request<T>) -> Result<AgentId, Status> {
     let peer = request.extensions().get::<PeerIdentity>();
-    peer.map(|peer| peer.agent).ok_or_else(|| Status::unauthenticated("no certificate"))
+    peer.map(|peer| peer.agent)
+        .ok_or_else(|| Status::unauthenticated("no certificate"))
 }
 
 #[tonic::async_trait]
@@ -218,7 +252,9 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         let request = request.into_inner();
         if request.token != VALID_TOKEN || self.0.state.lock().rejects_tokens {
             let mut status = Status::permission_denied("token was rotated away");
-            status.metadata_mut().insert("warren-reason", "token_rotated".parse().unwrap());
+            status
+                .metadata_mut()
+                .insert("warren-reason", "token_rotated".parse().unwrap());
             return Err(status);
         }
         let number = {
@@ -226,7 +262,9 @@ impl v1::enrollment_server::Enrollment for Enrollment {
             if state.pending_approvals > 0 {
                 state.pending_approvals -= 1;
                 let mut status = Status::unavailable("agt-1 needs approval");
-                status.metadata_mut().insert("warren-reason", "awaiting_approval".parse().unwrap());
+                status
+                    .metadata_mut()
+                    .insert("warren-reason", "awaiting_approval".parse().unwrap());
                 return Err(status);
             }
             state.enrolled += 1;
@@ -250,18 +288,26 @@ impl v1::enrollment_server::Enrollment for Enrollment {
     ) -> Result<tonic::Response<v1::RenewResponse>, Status> {
         if !request.get_ref().certificate.is_empty() {
             let mut status = Status::unavailable("agt-1 needs approval");
-            status.metadata_mut().insert("warren-reason", "awaiting_approval".parse().unwrap());
+            status
+                .metadata_mut()
+                .insert("warren-reason", "awaiting_approval".parse().unwrap());
             return Err(status);
         }
         let agent = authenticated_agent(&request)?;
         if self.0.state.lock().is_cloned {
             let mut status = Status::permission_denied("identity was copied");
-            status.metadata_mut().insert("warren-reason", "identity_cloned".parse().unwrap());
+            status
+                .metadata_mut()
+                .insert("warren-reason", "identity_cloned".parse().unwrap());
             return Err(status);
         }
         self.0.state.lock().renewed += 1;
         let (certificate, bundle) = self.issue(&request.get_ref().csr, agent);
-        Ok(tonic::Response::new(v1::RenewResponse { certificate, bundle, not_after_s: 0 }))
+        Ok(tonic::Response::new(v1::RenewResponse {
+            certificate,
+            bundle,
+            not_after_s: 0,
+        }))
     }
 
     async fn confirm(
@@ -287,8 +333,12 @@ impl v1::enrollment_server::Enrollment for Enrollment {
             address: address.clone(),
         });
         let signers = vec![super::GATEWAY_KEY.verifier().public_key().to_vec().into()];
-        let response =
-            v1::DiscoverResponse { bootstrap, peers: peers.collect(), signers, ..Default::default() };
+        let response = v1::DiscoverResponse {
+            bootstrap,
+            peers: peers.collect(),
+            signers,
+            ..Default::default()
+        };
         state.peers.retain(|(id, _)| *id != agent);
         state.peers.push((agent, message.peer_address));
         Ok(tonic::Response::new(response))

@@ -126,12 +126,18 @@ impl ControlContext {
 
     /// Passes on the URLs that gateways advertise, and reports those in use.
     pub(crate) fn with_gateways(self, gateways: GatewayList) -> Self {
-        Self { gateways: Some(gateways), ..self }
+        Self {
+            gateways: Some(gateways),
+            ..self
+        }
     }
 
     /// Publishes the number of agents that gateways expect the group to have.
     pub(crate) fn with_expected_agents(self, expected_agents: watch::Sender<u32>) -> Self {
-        Self { expected_agents, ..self }
+        Self {
+            expected_agents,
+            ..self
+        }
     }
 
     /// Enables site key reporting, on-demand health checks and remote log access.
@@ -141,11 +147,19 @@ impl ControlContext {
         prober: Prober,
         log_buffer: LogBuffer,
     ) -> Self {
-        Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
+        Self {
+            config,
+            prober: Some(prober),
+            log_buffer: Some(log_buffer),
+            ..self
+        }
     }
 
     pub(crate) fn with_audit_log(self, audit_log: AuditLog) -> Self {
-        Self { audit_log: Some(audit_log), ..self }
+        Self {
+            audit_log: Some(audit_log),
+            ..self
+        }
     }
 
     fn record_request(&self, request: &'static str, resource: Option<Name>) {
@@ -156,7 +170,10 @@ impl ControlContext {
 
     /// Samples the tunnels' TCP statistics for each report, which also keeps their metrics current.
     pub(crate) fn with_tcp_stats(self, tunnels: Bundles) -> Self {
-        Self { tunnels: Some(tunnels), ..self }
+        Self {
+            tunnels: Some(tunnels),
+            ..self
+        }
     }
 
     /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
@@ -165,20 +182,38 @@ impl ControlContext {
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let other_agents = self.prober.as_ref().map(|prober| prober.targets.connections.remote_reports());
-        let service = ControlServer::new(ControlService { context: self, verification, other_agents })
-            .max_decoding_message_size(MAX_CONFIG_BYTES + (1 << 20));
+        let other_agents = self
+            .prober
+            .as_ref()
+            .map(|prober| prober.targets.connections.remote_reports());
+        let service = ControlServer::new(ControlService {
+            context: self,
+            verification,
+            other_agents,
+        })
+        .max_decoding_message_size(MAX_CONFIG_BYTES + (1 << 20));
         // The server starts a task for each connection, and returns when there are no more connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
-        if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
+        if let Err(error) = Server::builder()
+            .add_service(service)
+            .serve_with_incoming(sessions)
+            .await
+        {
             tracing::debug!(error = error_chain(&error), "control session failed");
         }
     }
 
     fn self_report(&self) -> v1::SelfReport {
         let expires = self.identity.validity().ok();
-        let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
-        let site_key = self.config.borrow().secrets.site_key.as_ref().map(|key| key.public().to_string());
+        let expires =
+            expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
+        let site_key = self
+            .config
+            .borrow()
+            .secrets
+            .site_key
+            .as_ref()
+            .map(|key| key.public().to_string());
         let mut report = v1::SelfReport {
             resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
             sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
@@ -186,10 +221,18 @@ impl ControlContext {
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
             site_key: site_key.unwrap_or_default(),
             tcp_stats: convert::tcp_stats_to_proto(
-                self.tunnels.iter().flat_map(Bundles::sample_tcp_stats).collect(),
+                self.tunnels
+                    .iter()
+                    .flat_map(Bundles::sample_tcp_stats)
+                    .collect(),
             ),
             platform: format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH),
-            relayed_peers: self.peer_paths.relayed_peers().iter().map(ToString::to_string).collect(),
+            relayed_peers: self
+                .peer_paths
+                .relayed_peers()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             gateway_urls: self
                 .gateways
                 .iter()
@@ -206,16 +249,24 @@ impl ControlContext {
     }
 
     /// Streams snapshots until the gateway disconnects or the group shuts down.
-    async fn stream_snapshots(mut self, snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>) {
+    async fn stream_snapshots(
+        mut self,
+        snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
+    ) {
         let mut views = self.group.watch_view();
-        let mut urls = self
-            .gateways
-            .as_ref()
-            .map_or_else(|| watch::channel(Vec::new()).1, GatewayList::watch_urls_in_use);
-        let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
+        let mut urls = self.gateways.as_ref().map_or_else(
+            || watch::channel(Vec::new()).1,
+            GatewayList::watch_urls_in_use,
+        );
+        let mut heartbeat = interval_at(
+            tokio::time::Instant::now() + HEARTBEAT_INTERVAL,
+            HEARTBEAT_INTERVAL,
+        );
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
-            let Ok(permit) = snapshots.reserve().await else { return };
+            let Ok(permit) = snapshots.reserve().await else {
+                return;
+            };
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.health.mark_unchanged();
             self.config.mark_unchanged();
@@ -256,7 +307,10 @@ struct ControlService {
 impl Control for ControlService {
     type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        _: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let (snapshots, receiver) = mpsc::channel(1);
         tokio::spawn(self.context.clone().stream_snapshots(snapshots));
         self.verification.mark_verified();
@@ -267,16 +321,28 @@ impl Control for ControlService {
         &self,
         request: Request<v1::InstallConfigRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let v1::InstallConfigRequest { update, is_catch_up } = request.into_inner();
-        let update: ConfigUpdate =
-            serde_json::from_slice(&update).map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let v1::InstallConfigRequest {
+            update,
+            is_catch_up,
+        } = request.into_inner();
+        let update: ConfigUpdate = serde_json::from_slice(&update)
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
         let head = update.head.clone();
         let group = &self.context.group;
         let result = if is_catch_up {
-            let applied = AppliedProposal { config: head.version, previous_revision: head.version.revision };
+            let applied = AppliedProposal {
+                config: head.version,
+                previous_revision: head.version.revision,
+            };
             Ok(group.catch_up(&update).map(|()| applied))
         } else {
-            group.propose(RequestId(rand::random()), GroupCommand::Install { update }, PROPOSE_TIMEOUT).await
+            group
+                .propose(
+                    RequestId(rand::random()),
+                    GroupCommand::Install { update },
+                    PROPOSE_TIMEOUT,
+                )
+                .await
         };
         tracing::info!(
             revision = head.version.revision,
@@ -297,8 +363,11 @@ impl Control for ControlService {
             true => &view.replicated_config,
             false => &view.state.signed_config,
         };
-        let config = serde_json::to_vec(config).map_err(|error| Status::internal(error_chain(&error)))?;
-        Ok(Response::new(v1::ExportConfigResponse { config: config.into() }))
+        let config =
+            serde_json::to_vec(config).map_err(|error| Status::internal(error_chain(&error)))?;
+        Ok(Response::new(v1::ExportConfigResponse {
+            config: config.into(),
+        }))
     }
 
     async fn remove_member(
@@ -311,7 +380,10 @@ impl Control for ControlService {
             .parse()
             .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
         Ok(Response::new(to_propose_response(
-            self.context.group.remove_member(removal, PROPOSE_TIMEOUT).await,
+            self.context
+                .group
+                .remove_member(removal, PROPOSE_TIMEOUT)
+                .await,
         )))
     }
 
@@ -319,17 +391,26 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateTrustRequest>,
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
-        self.context.expected_agents.send_replace(request.get_ref().expected_agents);
+        self.context
+            .expected_agents
+            .send_replace(request.get_ref().expected_agents);
         if let Some(gateways) = &self.context.gateways {
             gateways.receive_advertisement(&request.get_ref().gateway_urls);
         }
-        let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
+        let updated = self
+            .context
+            .group
+            .update_trust(&parse_trust_update(request.get_ref()))
+            .await;
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
         let path = self.context.identity.revocations_path();
         let received = request.into_inner().revocation_proofs;
         let exchanged =
-            tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received)).await;
-        Ok(Response::new(v1::UpdateTrustResponse { revocation_proofs: exchanged.unwrap_or_default() }))
+            tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received))
+                .await;
+        Ok(Response::new(v1::UpdateTrustResponse {
+            revocation_proofs: exchanged.unwrap_or_default(),
+        }))
     }
 
     async fn update_busy_targets(
@@ -342,15 +423,26 @@ impl Control for ControlService {
         Ok(Response::new(v1::UpdateBusyTargetsResponse {}))
     }
 
-    async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
-        let allowed = self.context.log_buffer.as_ref().filter(|_| self.context.config.borrow().remote_logs);
+    async fn log(
+        &self,
+        request: Request<v1::LogRequest>,
+    ) -> Result<Response<v1::LogResponse>, Status> {
+        let allowed = self
+            .context
+            .log_buffer
+            .as_ref()
+            .filter(|_| self.context.config.borrow().remote_logs);
         let Some(log_buffer) = allowed else {
             return Err(Status::permission_denied(
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         };
         self.context.record_request("read_log", None);
-        let v1::LogRequest { after, limit, verbose } = *request.get_ref();
+        let v1::LogRequest {
+            after,
+            limit,
+            verbose,
+        } = *request.get_ref();
         if verbose {
             log_buffer.enable_verbose();
         }
@@ -358,38 +450,61 @@ impl Control for ControlService {
         Ok(Response::new(v1::LogResponse { lines, last }))
     }
 
-    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+    async fn probe(
+        &self,
+        request: Request<v1::ProbeRequest>,
+    ) -> Result<Response<v1::ProbeResponse>, Status> {
         let Some(prober) = &self.context.prober else {
-            return Err(Status::unimplemented("this agent does not support on-demand health checks"));
+            return Err(Status::unimplemented(
+                "this agent does not support on-demand health checks",
+            ));
         };
         let Ok(_permit) = self.context.probe_permits.try_acquire() else {
-            return Err(Status::resource_exhausted("too many health checks are in progress on this agent"));
+            return Err(Status::resource_exhausted(
+                "too many health checks are in progress on this agent",
+            ));
         };
         let name = request.get_ref().resource.parse::<Name>();
         let name = name.map_err(|error| Status::invalid_argument(error_chain(&error)))?;
-        self.context.record_request("check_resource", Some(name.clone()));
+        self.context
+            .record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
         let (result, detail) = match prober.probe_by_name(&name).await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {
                 let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
-                (OpenResult::Ok, format!("targets not in use: {}", messages.join("; ")))
+                (
+                    OpenResult::Ok,
+                    format!("targets not in use: {}", messages.join("; ")),
+                )
             }
             Err(failure) => (failure.open_result(), failure.to_string()),
         };
         let duration_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
-        Ok(Response::new(v1::ProbeResponse { result: result.as_str().to_owned(), detail, duration_us }))
+        Ok(Response::new(v1::ProbeResponse {
+            result: result.as_str().to_owned(),
+            detail,
+            duration_us,
+        }))
     }
 }
 
 /// Converts a trust update. Malformed IDs and grants are skipped, so that the valid ones still take effect.
 fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
-    let parse_ids = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
+    let parse_ids = |ids: &[String]| {
+        ids.iter()
+            .filter_map(|id| id.parse().ok())
+            .collect::<Vec<AgentId>>()
+    };
     TrustUpdate {
         revoked: parse_ids(&request.revoked),
         epoch: request.epoch,
         voters: parse_ids(&request.voters).into_iter().collect(),
-        signers: request.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
+        signers: request
+            .signers
+            .iter()
+            .filter_map(|key| key[..].try_into().ok())
+            .collect(),
         signed_voters: request.signed_voters.parse().ok(),
         grant: request.grant.parse().ok(),
         committed_index: request.committed_index,
@@ -407,11 +522,14 @@ fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::Prop
             reason: refusal.reason().to_owned(),
             message: refusal.to_string(),
         }),
-        Err(error) => {
-            Outcome::Failed(v1::Failed { reason: error.reason().to_owned(), message: error.to_string() })
-        }
+        Err(error) => Outcome::Failed(v1::Failed {
+            reason: error.reason().to_owned(),
+            message: error.to_string(),
+        }),
     };
-    v1::ProposeResponse { outcome: Some(outcome) }
+    v1::ProposeResponse {
+        outcome: Some(outcome),
+    }
 }
 
 fn proposal_outcome_label(result: &Result<ProposalResult, ProposeError>) -> &'static str {

@@ -39,7 +39,11 @@ impl GatewayList {
     /// its list.
     pub(crate) fn load(config: &AgentConfig) -> Self {
         let path = config.data_dir.join(FILE);
-        let stored = if config.pin_gateways { None } else { read_file(&path) };
+        let stored = if config.pin_gateways {
+            None
+        } else {
+            read_file(&path)
+        };
         let stored = stored.filter(|stored| {
             stored
                 .iter()
@@ -47,7 +51,11 @@ impl GatewayList {
                 .map(|address| &address.url)
                 .eq(&config.gateways)
         });
-        let configured = config.gateways.iter().cloned().map(GatewayAddress::configured);
+        let configured = config
+            .gateways
+            .iter()
+            .cloned()
+            .map(GatewayAddress::configured);
         Self {
             addresses: watch::Sender::new(stored.unwrap_or_else(|| configured.collect())),
             in_use: watch::Sender::default(),
@@ -73,10 +81,16 @@ impl GatewayList {
 
     /// Like [`Self::proven_urls`], without those that gateways no longer advertise, unless that leaves none.
     pub(crate) fn preferred_urls(&self) -> Vec<GatewayUrl> {
-        let preferred =
-            self.addresses().into_iter().filter(|address| address.is_proven && address.is_current());
+        let preferred = self
+            .addresses()
+            .into_iter()
+            .filter(|address| address.is_proven && address.is_current());
         let preferred: Vec<_> = preferred.map(|address| address.url).collect();
-        if preferred.is_empty() { self.proven_urls() } else { preferred }
+        if preferred.is_empty() {
+            self.proven_urls()
+        } else {
+            preferred
+        }
     }
 
     /// Returns each URL that has a verified tunnel.
@@ -95,8 +109,14 @@ impl GatewayList {
         }
         let mut configured = self.addresses();
         configured.retain(|address| address.is_configured);
-        let urls = urls.iter().take(MAX_ADVERTISED_URLS).filter_map(|url| url.parse().ok());
-        self.advertised.send_replace(urls.map(|url| with_site_transport(url, &configured)).collect());
+        let urls = urls
+            .iter()
+            .take(MAX_ADVERTISED_URLS)
+            .filter_map(|url| url.parse().ok());
+        self.advertised.send_replace(
+            urls.map(|url| with_site_transport(url, &configured))
+                .collect(),
+        );
     }
 
     pub(crate) fn watch_advertisements(&self) -> watch::Receiver<Vec<GatewayUrl>> {
@@ -135,7 +155,10 @@ impl GatewayList {
 
 /// A site that needs the WebSocket transport, as with TLS inspection, needs it for learned URLs too.
 fn with_site_transport(url: GatewayUrl, configured: &[GatewayAddress<GatewayUrl>]) -> GatewayUrl {
-    match configured.iter().find(|address| address.url.target() == url.target()) {
+    match configured
+        .iter()
+        .find(|address| address.url.target() == url.target())
+    {
         Some(same) => same.url.clone(),
         None if configured.iter().any(|address| address.url.is_websocket()) => url.into_websocket(),
         None => url,
@@ -153,7 +176,8 @@ fn read_file(path: &Path) -> Option<Addresses> {
 }
 
 fn write_file(path: &Path, addresses: &Addresses) -> io::Result<()> {
-    owner_only_file::write_private(path, &serde_json::to_vec_pretty(addresses)?).map_err(io::Error::other)
+    owner_only_file::write_private(path, &serde_json::to_vec_pretty(addresses)?)
+        .map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -179,14 +203,30 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let address = |url: &str| GatewayAddress::configured(url.parse().unwrap());
         let stored = vec![
-            GatewayAddress { withdrawn_s: Some(1), ..address("https://old") },
-            GatewayAddress { is_configured: false, ..address("https://new") },
-            GatewayAddress { is_configured: false, is_proven: false, ..address("https://blocked") },
+            GatewayAddress {
+                withdrawn_s: Some(1),
+                ..address("https://old")
+            },
+            GatewayAddress {
+                is_configured: false,
+                ..address("https://new")
+            },
+            GatewayAddress {
+                is_configured: false,
+                is_proven: false,
+                ..address("https://blocked")
+            },
         ];
         write_file(&dir.path().join(FILE), &stored).unwrap();
         let urls = |url, is_pinned| texts(&load(dir.path(), url, is_pinned).proven_urls());
-        assert_eq!(urls("https://old", false), ["https://new:443", "https://old:443"]);
-        assert_eq!(texts(&load(dir.path(), "https://old", false).preferred_urls()), ["https://new:443"]);
+        assert_eq!(
+            urls("https://old", false),
+            ["https://new:443", "https://old:443"]
+        );
+        assert_eq!(
+            texts(&load(dir.path(), "https://old", false).preferred_urls()),
+            ["https://new:443"]
+        );
         assert_eq!(urls("https://old", true), ["https://old:443"]);
         assert_eq!(urls("https://other", false), ["https://other:443"]);
         fs::write(dir.path().join(FILE), "[{").unwrap();
@@ -198,10 +238,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let receive = |url, is_pinned| {
             let list = load(dir.path(), url, is_pinned);
-            list.receive_advertisement(&["https://a", "http://invalid", "https://b"].map(String::from));
+            list.receive_advertisement(
+                &["https://a", "http://invalid", "https://b"].map(String::from),
+            );
             texts(&list.advertised.borrow())
         };
-        assert_eq!(receive("https://a", false), ["https://a:443", "https://b:443"]);
+        assert_eq!(
+            receive("https://a", false),
+            ["https://a:443", "https://b:443"]
+        );
         assert_eq!(receive("wss://a", false), ["wss://a:443", "wss://b:443"]);
         assert!(receive("https://a", true).is_empty());
     }

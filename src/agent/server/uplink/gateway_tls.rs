@@ -71,9 +71,16 @@ impl GatewayTls {
     }
 
     /// Creates a configuration that accepts any gateway. Use it only to download the CA certificate.
-    pub(crate) fn unverified(extra_cas: Option<Arc<TrustStore>>, alpn: &[&str]) -> Result<Self, TlsError> {
+    pub(crate) fn unverified(
+        extra_cas: Option<Arc<TrustStore>>,
+        alpn: &[&str],
+    ) -> Result<Self, TlsError> {
         let config = warren_net::tls::client_config(&CertVerification::None, alpn.first().copied());
-        Ok(Self { config: Arc::new(config.map_err(|_| TlsError::NoRoots)?), gateway_cas: None, extra_cas })
+        Ok(Self {
+            config: Arc::new(config.map_err(|_| TlsError::NoRoots)?),
+            gateway_cas: None,
+            extra_cas,
+        })
     }
 
     /// Returns the settings for one connection to `gateway`, and the observer of its handshake.
@@ -87,7 +94,9 @@ impl GatewayTls {
             return (config.into(), observer);
         }
         let stores = self.extra_cas.iter().chain(&self.gateway_cas);
-        let load_balancer_cas = stores.flat_map(|store| store.roots().roots.clone()).collect();
+        let load_balancer_cas = stores
+            .flat_map(|store| store.roots().roots.clone())
+            .collect();
         (DialTls::for_websocket(config, load_balancer_cas), observer)
     }
 
@@ -101,14 +110,25 @@ impl GatewayTls {
             true => (trusted.internal_server_verifier(), None),
             false => (
                 with_self_signed_roots(trusted.server_verifier(), trusted.roots()),
-                self.extra_cas.as_ref().map(|extra_cas| extra_cas.server_verifier()),
+                self.extra_cas
+                    .as_ref()
+                    .map(|extra_cas| extra_cas.server_verifier()),
             ),
         };
-        let verifier = RecordingVerifier { gateway_cas, extra_cas, observer: observer.clone() };
+        let verifier = RecordingVerifier {
+            gateway_cas,
+            extra_cas,
+            observer: observer.clone(),
+        };
         let mut config = ClientConfig::clone(&self.config);
-        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        config
+            .dangerous()
+            .set_certificate_verifier(Arc::new(verifier));
         let inner = config.client_auth_cert_resolver.clone();
-        config.client_auth_cert_resolver = Arc::new(RecordingResolver { inner, observer: observer.clone() });
+        config.client_auth_cert_resolver = Arc::new(RecordingResolver {
+            inner,
+            observer: observer.clone(),
+        });
         Arc::new(config)
     }
 }
@@ -122,7 +142,8 @@ impl HandshakeObserver {
     /// Returns whether the server had a trusted certificate but is not a gateway. The handshake has then failed.
     pub(crate) fn is_terminated(&self) -> bool {
         let observed = self.0.lock();
-        observed.is_trusted && (observed.has_foreign_certificate || !observed.has_gateway_certificate_request)
+        observed.is_trusted
+            && (observed.has_foreign_certificate || !observed.has_gateway_certificate_request)
     }
 
     /// Describes the TLS termination and its remedy, if the connection was terminated.
@@ -135,7 +156,11 @@ impl HandshakeObserver {
     }
 
     /// Describes `error` with the issuer's name and a remedy, if it is about an untrusted certificate.
-    pub(crate) fn describe_untrusted(&self, gateway: &GatewayUrl, error: &DialError) -> Option<String> {
+    pub(crate) fn describe_untrusted(
+        &self,
+        gateway: &GatewayUrl,
+        error: &DialError,
+    ) -> Option<String> {
         matches!(error, DialError::Tls { failure: TlsFailure::UnknownIssuer, .. }).then(|| {
             let issuer = self.issuer();
             let message = format!("certificate is not signed by a trusted CA (issued by {issuer})");
@@ -148,7 +173,12 @@ impl HandshakeObserver {
     }
 
     fn issuer(&self) -> String {
-        let issuer = self.0.lock().chain.first().and_then(|leaf| issuer_name(leaf).ok());
+        let issuer = self
+            .0
+            .lock()
+            .chain
+            .first()
+            .and_then(|leaf| issuer_name(leaf).ok());
         issuer.unwrap_or_else(|| "an unknown CA".to_owned())
     }
 }
@@ -193,7 +223,9 @@ impl ServerCertVerifier for RecordingVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let mut result = self.gateway_cas.verify_server_cert(leaf, intermediates, name, ocsp, now);
+        let mut result = self
+            .gateway_cas
+            .verify_server_cert(leaf, intermediates, name, ocsp, now);
         // A gateway presents its internal certificate to every client that names its CA.
         let mut is_foreign = self.root_hint_subjects().is_some()
             && !issuer_name(leaf).is_ok_and(|issuer| issuer.contains(ca::ROOT_NAME_PREFIX));
@@ -207,8 +239,11 @@ impl ServerCertVerifier for RecordingVerifier {
             is_foreign = true;
         }
         let mut observed = self.observer.0.lock();
-        observed.chain =
-            [leaf].into_iter().chain(intermediates).map(|der| der.clone().into_owned()).collect();
+        observed.chain = [leaf]
+            .into_iter()
+            .chain(intermediates)
+            .map(|der| der.clone().into_owned())
+            .collect();
         observed.is_trusted = result.is_ok();
         observed.has_foreign_certificate = is_foreign;
         drop(observed);
@@ -229,7 +264,11 @@ struct RecordingResolver {
 }
 
 impl ResolvesClientCert for RecordingResolver {
-    fn resolve(&self, root_hints: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+    fn resolve(
+        &self,
+        root_hints: &[&[u8]],
+        schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
         self.observer.0.lock().has_gateway_certificate_request = root_hints.is_empty();
         self.inner.resolve(root_hints, schemes)
     }

@@ -88,30 +88,55 @@ impl TunnelTask {
         let (tls, observer) = self.context.tls.client_config(&self.gateway);
         let mut usage = TunnelUsage::default();
         let (reason, detail) = match Box::pin(self.dial_and_serve(tls, &mut usage)).await {
-            Ok(closed) => (disconnect_reason_for_close(closed.reason), closed.to_string()),
-            Err(DialError::Rejected { status: MISDIRECTED, .. }) if !self.selectors.is_empty() => {
+            Ok(closed) => (
+                disconnect_reason_for_close(closed.reason),
+                closed.to_string(),
+            ),
+            Err(DialError::Rejected {
+                status: MISDIRECTED,
+                ..
+            }) if !self.selectors.is_empty() => {
                 return self.send_event(TunnelEvent::Declined).await;
             }
             Err(error) => {
-                if let DialError::Rejected { status: FORBIDDEN, .. }
-                | DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } = &error
+                if let DialError::Rejected {
+                    status: FORBIDDEN, ..
+                }
+                | DialError::Tls {
+                    failure: TlsFailure::ClientCertificateRejected(_),
+                    ..
+                } = &error
                 {
                     self.context.certificate_rejected.send_replace(());
                 }
                 // Being fenced is not proof enough: a process also fences its own stale tunnels.
-                if matches!(error, DialError::Rejected { status: CONFLICT, .. }) {
+                if matches!(
+                    error,
+                    DialError::Rejected {
+                        status: CONFLICT,
+                        ..
+                    }
+                ) {
                     self.send_event(TunnelEvent::Displaced).await;
                 }
-                (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error, &observer))
+                (
+                    disconnect_reason_for_dial_error(&error),
+                    self.describe_dial_error(&error, &observer),
+                )
             }
         };
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
         if let Some(gateway) = &usage.gateway {
             let was_busy = reason == DisconnectReason::Lost
                 && may_have_replicas(gateway)
-                && usage.last_session.is_some_and(|at| at.elapsed() < RECENT_SESSION_WINDOW);
+                && usage
+                    .last_session
+                    .is_some_and(|at| at.elapsed() < RECENT_SESSION_WINDOW);
             let urls = self.context.gateways.proven_urls();
-            let mut turns = urls.iter().position(|url| *url == self.gateway).unwrap_or(0)..;
+            let mut turns = urls
+                .iter()
+                .position(|url| *url == self.gateway)
+                .unwrap_or(0)..;
             let run_tunnel = || {
                 self.resume_task(gateway, &urls[turns.next().unwrap_or(0) % urls.len()])
                     .run_to_resume(gateway)
@@ -134,19 +159,28 @@ impl TunnelTask {
     }
 
     async fn run_to_resume(self, gateway: &Hello) {
-        let TunnelContext { bundles, draining, .. } = &self.context;
+        let TunnelContext {
+            bundles, draining, ..
+        } = &self.context;
         // Otherwise, the slots' next tunnel reaches the same process.
-        let is_needed =
-            may_have_replicas(gateway) || bundles.has_successor(gateway) || bundles.has_handed_over();
+        let is_needed = may_have_replicas(gateway)
+            || bundles.has_successor(gateway)
+            || bundles.has_handed_over();
         if !is_needed || draining.is_cancelled() {
             return;
         }
         let (tls, observer) = self.context.tls.client_config(&self.gateway);
         match Box::pin(self.dial_and_serve(tls, &mut TunnelUsage::default())).await {
-            Ok(closed) => tracing::info!(detail = closed.to_string(), "tunnel for resumed sessions closed"),
+            Ok(closed) => tracing::info!(
+                detail = closed.to_string(),
+                "tunnel for resumed sessions closed"
+            ),
             Err(error) => {
                 let cause = self.describe_dial_error(&error, &observer);
-                tracing::info!(error = cause, "failed to reach the gateway that holds waiting sessions");
+                tracing::info!(
+                    error = cause,
+                    "failed to reach the gateway that holds waiting sessions"
+                );
                 if error.is_proxy_rejection() {
                     tokio::time::sleep(PROXY_REJECTED_DELAY).await;
                 }
@@ -154,32 +188,60 @@ impl TunnelTask {
         }
     }
 
-    async fn dial(&self, tls: DialTls, selectors: &[GatewaySelector]) -> Result<DialedStream, DialError> {
-        let TunnelContext { connector, instance, bundles, identity, .. } = &self.context;
+    async fn dial(
+        &self,
+        tls: DialTls,
+        selectors: &[GatewaySelector],
+    ) -> Result<DialedStream, DialError> {
+        let TunnelContext {
+            connector,
+            instance,
+            bundles,
+            identity,
+            ..
+        } = &self.context;
         // A gateway takes an outdated certificate for a sign of a restored or copied data directory.
         if bundles.has_handed_over()
             && let Err(error) = identity.reload_certificate()
         {
-            tracing::warn!(error = error_chain(&error), "failed to read the agent's current certificate");
+            tracing::warn!(
+                error = error_chain(&error),
+                "failed to read the agent's current certificate"
+            );
         }
         let url = self.gateway.to_string();
         let mut headers = HeaderMap::new();
-        selectors.iter().for_each(|selector| selector.append_to(&mut headers));
+        selectors
+            .iter()
+            .for_each(|selector| selector.append_to(&mut headers));
         // Digits and commas are always a valid header value.
-        let value = HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
+        let value =
+            HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
         headers.insert(INSTANCE_HEADER, value);
         dial_with_headers(&url, tls, connector.as_ref(), headers).await
     }
 
-    async fn dial_and_serve(&self, tls: DialTls, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
-        let TunnelContext { bundles, generation, dial_count, .. } = &self.context;
+    async fn dial_and_serve(
+        &self,
+        tls: DialTls,
+        usage: &mut TunnelUsage,
+    ) -> Result<TunnelClosed, DialError> {
+        let TunnelContext {
+            bundles,
+            generation,
+            dial_count,
+            ..
+        } = &self.context;
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
         let dialed = self.dial(tls, &self.selectors).await?;
         let mut hello = Hello::for_generation(*generation, sequence, self.hello_slot);
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
         }
-        let handshaken = match bundles.handshake(dialed.stream, dialed.read_buf, hello).await {
+        let handshaken = match bundles
+            .handshake(dialed.stream, dialed.read_buf, hello)
+            .await
+        {
             Ok(handshaken) => handshaken,
             Err(closed) => return Ok(closed),
         };
@@ -192,9 +254,17 @@ impl TunnelTask {
         let (handle, driver) = bundles.join(gateway, handshaken.with_socket_features());
         let driver_task = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
-            self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());
+            self.tunnels
+                .connected
+                .lock()
+                .insert(self.connection_seq, handle.clone());
             self.send_event(TunnelEvent::Connected).await;
-            let dial_bulk = || self.dial(self.context.tls.client_config(&self.gateway).0, &same_gateway);
+            let dial_bulk = || {
+                self.dial(
+                    self.context.tls.client_config(&self.gateway).0,
+                    &same_gateway,
+                )
+            };
             tokio::select! {
                 () = self.serve(&handle, gateway, usage) => {}
                 never = bundles.dial_bulk_connections(&handle, dial_bulk) => match never {},
@@ -209,8 +279,9 @@ impl TunnelTask {
 
     fn describe_dial_error(&self, error: &DialError, observer: &HandshakeObserver) -> String {
         let gateway = &self.gateway;
-        let known =
-            observer.describe_termination(gateway).or_else(|| observer.describe_untrusted(gateway, error));
+        let known = observer
+            .describe_termination(gateway)
+            .or_else(|| observer.describe_untrusted(gateway, error));
         format!("{gateway}: {}", known.unwrap_or_else(|| error_chain(error)))
     }
 
@@ -261,8 +332,14 @@ impl TunnelTask {
         verification: &TunnelVerification,
     ) {
         match &self.context.relay {
-            Some(relay) if incoming.request().kind == SessionKind::Relay => relay.accept(incoming, handle),
-            _ => self.context.sessions.serve(incoming, gateway, &self.context.control, verification),
+            Some(relay) if incoming.request().kind == SessionKind::Relay => {
+                relay.accept(incoming, handle)
+            }
+            _ => {
+                self.context
+                    .sessions
+                    .serve(incoming, gateway, &self.context.control, verification)
+            }
         }
     }
 
@@ -270,7 +347,11 @@ impl TunnelTask {
         if self.slot == usize::from(RESUME_SLOT) {
             return;
         }
-        let update = TunnelUpdate { slot: self.slot, connection_seq: self.connection_seq, event };
+        let update = TunnelUpdate {
+            slot: self.slot,
+            connection_seq: self.connection_seq,
+            event,
+        };
         // An error means that the uplink has stopped and needs no events.
         let _ = self.events.send(update).await;
     }
@@ -296,11 +377,17 @@ fn disconnect_reason_for_dial_error(error: &DialError) -> DisconnectReason {
     match error {
         error if error.is_proxy_rejection() => DisconnectReason::ProxyRefused,
         DialError::Rejected { reason, .. } if reason == REVOKED => DisconnectReason::Revoked,
-        DialError::Rejected { status: CONFLICT, .. } => DisconnectReason::Fenced,
-        DialError::Rejected { status: UNAUTHORIZED | FORBIDDEN, .. } => DisconnectReason::Unauthorized,
-        DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } => {
-            DisconnectReason::Unauthorized
-        }
+        DialError::Rejected {
+            status: CONFLICT, ..
+        } => DisconnectReason::Fenced,
+        DialError::Rejected {
+            status: UNAUTHORIZED | FORBIDDEN,
+            ..
+        } => DisconnectReason::Unauthorized,
+        DialError::Tls {
+            failure: TlsFailure::ClientCertificateRejected(_),
+            ..
+        } => DisconnectReason::Unauthorized,
         _ => DisconnectReason::Unreachable,
     }
 }
@@ -315,17 +402,36 @@ mod tests {
     fn gateway_rejection_is_distinguished_from_outage() {
         let rejected = |status, reason: &str| {
             let body = "revoked".into();
-            disconnect_reason_for_dial_error(&DialError::Rejected { status, reason: reason.into(), body })
+            disconnect_reason_for_dial_error(&DialError::Rejected {
+                status,
+                reason: reason.into(),
+                body,
+            })
         };
         assert_eq!(rejected(403, "revoked"), DisconnectReason::Revoked);
         assert_eq!(rejected(403, "no"), DisconnectReason::Unauthorized);
         assert_eq!(rejected(503, "draining"), DisconnectReason::Unreachable);
-        let block_page = MiddleboxResponse::new(hyper::StatusCode::FORBIDDEN, "Your access was revoked.");
-        let forged = DialError::Rejected { status: 403, reason: REVOKED.into(), body: String::new() };
-        for error in [DialError::Middlebox(block_page), DialError::WebSocket(Box::new(forged))] {
-            assert_eq!(disconnect_reason_for_dial_error(&error), DisconnectReason::Unreachable, "{error}");
+        let block_page =
+            MiddleboxResponse::new(hyper::StatusCode::FORBIDDEN, "Your access was revoked.");
+        let forged = DialError::Rejected {
+            status: 403,
+            reason: REVOKED.into(),
+            body: String::new(),
+        };
+        for error in [
+            DialError::Middlebox(block_page),
+            DialError::WebSocket(Box::new(forged)),
+        ] {
+            assert_eq!(
+                disconnect_reason_for_dial_error(&error),
+                DisconnectReason::Unreachable,
+                "{error}"
+            );
         }
-        assert_eq!(disconnect_reason_for_close(CloseReason::Revoked), DisconnectReason::Revoked);
+        assert_eq!(
+            disconnect_reason_for_close(CloseReason::Revoked),
+            DisconnectReason::Revoked
+        );
         assert!(disconnect_reason_for_close(CloseReason::Fenced).needs_operator());
         assert!(
             disconnect_reason_for_close(CloseReason::VersionMismatch).needs_operator(),

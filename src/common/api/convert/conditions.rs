@@ -36,5 +36,9 @@ pub fn reported_conditions_from_proto(reported: &[v1::ReportedCondition]) -> Con
         let kind = ConditionKind::from_code(&reported.code)?;
         (kind.scope() == ConditionScope::Agent).then(|| Condition::new(kind, &reported.detail))
     };
-    reported.iter().take(ConditionKind::ALL.len()).filter_map(decode).collect()
+    reported
+        .iter()
+        .take(ConditionKind::ALL.len())
+        .filter_map(decode)
+        .collect()
 }

@@ -22,8 +22,8 @@ use warren_core::{
 };
 
 use super::{
-    self as convert, ConvertError, config_version_from_proto, config_version_to_proto, health_from_proto,
-    health_to_proto, parse_optional_agent_id,
+    self as convert, ConvertError, config_version_from_proto, config_version_to_proto,
+    health_from_proto, health_to_proto, parse_optional_agent_id,
     raft_report::{raft_report_from_proto, raft_report_to_proto},
     role_from_proto, role_to_proto, usage_from_proto,
 };
@@ -85,7 +85,9 @@ impl Snapshot {
         if self.resource_health.is_empty() {
             return HealthState::Up;
         }
-        self.resource_health.get(&(member, resource.clone())).map_or(HealthState::Up, |health| health.status)
+        self.resource_health
+            .get(&(member, resource.clone()))
+            .map_or(HealthState::Up, |health| health.status)
     }
 }
 
@@ -102,21 +104,32 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         version: member.version.clone(),
         ..member_with_attributes(&member.attributes)
     });
-    let (own_health, other_health): (Vec<_>, Vec<_>) =
-        state.resource_health.iter().partition(|(member, _)| **member == view.me);
-    let health = own_health.into_iter().chain(other_health).flat_map(|(member, resources)| {
-        resources.iter().map(|(resource, entry)| v1::ResourceHealth {
-            agent_id: member.to_string(),
-            resource: resource.to_string(),
-            health: Some(health_to_proto(entry)),
-        })
-    });
+    let (own_health, other_health): (Vec<_>, Vec<_>) = state
+        .resource_health
+        .iter()
+        .partition(|(member, _)| **member == view.me);
+    let health = own_health
+        .into_iter()
+        .chain(other_health)
+        .flat_map(|(member, resources)| {
+            resources
+                .iter()
+                .map(|(resource, entry)| v1::ResourceHealth {
+                    agent_id: member.to_string(),
+                    resource: resource.to_string(),
+                    health: Some(health_to_proto(entry)),
+                })
+        });
     v1::GroupSnapshot {
         member: view.me.to_string(),
         config: Some(config_version_to_proto(state.signed_config.version())),
         replicated_config: Some(config_version_to_proto(view.replicated_config.version())),
         feature_level: state.level.number(),
-        signed_voters: view.known_voters.as_ref().map(ToString::to_string).unwrap_or_default(),
+        signed_voters: view
+            .known_voters
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         leader: view.leader.map(|id| id.to_string()).unwrap_or_default(),
         term: view.term,
         quorum: view.quorum,
@@ -128,7 +141,11 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         health: health.take(MAX_HEALTH_ENTRIES).collect(),
         self_: Some(own),
         reachability: Some(v1::Reachability {
-            reachable_peers: view.reachable_peers.iter().map(ToString::to_string).collect(),
+            reachable_peers: view
+                .reachable_peers
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             exited_peers: view.exited_peers.iter().map(ToString::to_string).collect(),
         }),
     }
@@ -142,21 +159,36 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
 pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
     let found = snapshot.members.len();
     if found > MAX_MEMBERS {
-        return Err(ConvertError::TooMany { what: "agents", found, max: MAX_MEMBERS });
+        return Err(ConvertError::TooMany {
+            what: "agents",
+            found,
+            max: MAX_MEMBERS,
+        });
     }
-    let mut fields = snapshot.members.iter().flat_map(|m| [&m.name, &m.peer_address, &m.version]);
+    let mut fields = snapshot
+        .members
+        .iter()
+        .flat_map(|m| [&m.name, &m.peer_address, &m.version]);
     if fields.any(|text| text.len() > MAX_FIELD_LEN) {
         let what = "an agent's name, address or version";
-        return Err(ConvertError::TooLong { what, max: MAX_FIELD_LEN });
+        return Err(ConvertError::TooLong {
+            what,
+            max: MAX_FIELD_LEN,
+        });
     }
     // The health has a limit of its own, and is not stored.
-    let stored_len =
-        |member: &v1::Member| member.encoded_len() - member.health.as_ref().map_or(0, Message::encoded_len);
+    let stored_len = |member: &v1::Member| {
+        member.encoded_len() - member.health.as_ref().map_or(0, Message::encoded_len)
+    };
     if snapshot.members.iter().map(stored_len).sum::<usize>() > MAX_MEMBERS_BYTES {
-        return Err(ConvertError::TooLong { what: "the list of agents", max: MAX_MEMBERS_BYTES });
+        return Err(ConvertError::TooLong {
+            what: "the list of agents",
+            max: MAX_MEMBERS_BYTES,
+        });
     }
     // JSON escapes would multiply the stored size.
-    let printable = |text: &str| text.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "?");
+    let printable =
+        |text: &str| text.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "?");
     let mut members = BTreeMap::new();
     let mut member_health = BTreeMap::new();
     for member in &snapshot.members {
@@ -172,14 +204,19 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         members.insert(id, info);
         member_health.insert(id, truncated_health_from_proto(member.health.as_ref())?);
     }
-    let (own, others): (Vec<_>, Vec<_>) =
-        snapshot.health.iter().partition(|entry| entry.agent_id == snapshot.member);
+    let (own, others): (Vec<_>, Vec<_>) = snapshot
+        .health
+        .iter()
+        .partition(|entry| entry.agent_id == snapshot.member);
     let mut resource_health = BTreeMap::new();
     for entry in own.into_iter().chain(others).take(MAX_HEALTH_ENTRIES) {
         let member = entry.agent_id.parse()?;
         let resource = entry.resource.parse()?;
         if members.contains_key(&member) {
-            resource_health.insert((member, resource), truncated_health_from_proto(entry.health.as_ref())?);
+            resource_health.insert(
+                (member, resource),
+                truncated_health_from_proto(entry.health.as_ref())?,
+            );
         }
     }
     let mut self_report = snapshot.self_.clone().unwrap_or_default();
@@ -190,25 +227,44 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
     recovering.retain(|name| name.parse::<Name>().is_ok());
     recovering.shrink_to_fit();
     bound_self_report(&mut self_report);
-    let ids = |ids: &[String]| ids.iter().take(MAX_MEMBERS).map(|id| id.parse()).collect::<Result<_, _>>();
-    let reachable = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
-    let exited = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.exited_peers));
+    let ids = |ids: &[String]| {
+        ids.iter()
+            .take(MAX_MEMBERS)
+            .map(|id| id.parse())
+            .collect::<Result<_, _>>()
+    };
+    let reachable = snapshot
+        .reachability
+        .as_ref()
+        .map(|reachability| ids(&reachability.reachable_peers));
+    let exited = snapshot
+        .reachability
+        .as_ref()
+        .map(|reachability| ids(&reachability.exited_peers));
     let signed_voters = &snapshot.signed_voters;
     let mut error = snapshot.error.clone();
     truncate_message(&mut error);
     Ok(Snapshot {
-        member: parse_optional_agent_id(&snapshot.member)?.ok_or(ConvertError::MissingField("member"))?,
+        member: parse_optional_agent_id(&snapshot.member)?
+            .ok_or(ConvertError::MissingField("member"))?,
         config: config_version_from_proto(snapshot.config),
         replicated_config: config_version_from_proto(snapshot.replicated_config),
         feature_level: FeatureLevel::capped_to_newest(snapshot.feature_level),
-        known_voters: (!signed_voters.is_empty()).then(|| signed_voters.parse()).transpose()?,
+        known_voters: (!signed_voters.is_empty())
+            .then(|| signed_voters.parse())
+            .transpose()?,
         leader: parse_optional_agent_id(&snapshot.leader)?,
         term: snapshot.term,
         quorum: snapshot.quorum,
         applied: snapshot.applied,
         error,
         epoch: snapshot.epoch,
-        raft: snapshot.raft.as_ref().map(raft_report_from_proto).transpose()?.unwrap_or_default(),
+        raft: snapshot
+            .raft
+            .as_ref()
+            .map(raft_report_from_proto)
+            .transpose()?
+            .unwrap_or_default(),
         members: Arc::new(members),
         member_health,
         resource_health,
@@ -228,39 +284,59 @@ fn bound_self_report(report: &mut v1::SelfReport) {
         ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
             && is_name(name)
     });
-    report.resource_conditions = report.resource_conditions.drain().take(MAX_RESOURCES).collect();
-    let bandwidth = report.bandwidth.take().and_then(|text| text.parse::<BandwidthLimit>().ok());
+    report.resource_conditions = report
+        .resource_conditions
+        .drain()
+        .take(MAX_RESOURCES)
+        .collect();
+    let bandwidth = report
+        .bandwidth
+        .take()
+        .and_then(|text| text.parse::<BandwidthLimit>().ok());
     report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
-    if report.platform.len() > MAX_FIELD_LEN || !report.platform.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if report.platform.len() > MAX_FIELD_LEN
+        || !report.platform.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         report.platform = String::new();
     }
     if report.site_key.len() > MAX_FIELD_LEN {
         report.site_key = String::new();
     }
     report.gateway_urls.truncate(MAX_GATEWAY_URLS);
-    report
-        .gateway_urls
-        .retain(|url| url.len() <= MAX_FIELD_LEN && url.bytes().all(|byte| byte.is_ascii_graphic()));
+    report.gateway_urls.retain(|url| {
+        url.len() <= MAX_FIELD_LEN && url.bytes().all(|byte| byte.is_ascii_graphic())
+    });
     report.gateway_urls.shrink_to_fit();
     report.relayed_peers.truncate(MAX_MEMBERS);
-    report.relayed_peers.retain(|peer| peer.parse::<AgentId>().is_ok());
+    report
+        .relayed_peers
+        .retain(|peer| peer.parse::<AgentId>().is_ok());
     report.relayed_peers.shrink_to_fit();
     report.busy_targets.truncate(MAX_RESOURCES);
-    report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource));
+    report
+        .busy_targets
+        .retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource));
     report.busy_targets.shrink_to_fit();
     report.failing_targets.truncate(MAX_RESOURCES);
     report.failing_targets.retain(|failing| {
-        ConditionKind::from_code(&failing.code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
+        ConditionKind::from_code(&failing.code)
+            .is_some_and(|kind| kind.scope() == ConditionScope::Resource)
             && failing.target.len() <= MAX_FIELD_LEN
             && is_name(&failing.resource)
     });
-    report.failing_targets.iter_mut().for_each(|failing| truncate_message(&mut failing.message));
+    report
+        .failing_targets
+        .iter_mut()
+        .for_each(|failing| truncate_message(&mut failing.message));
     report.failing_targets.shrink_to_fit();
     report.resolved_targets.truncate(MAX_RESOURCES);
     report.resolved_targets.retain(|resolved| {
         resolved.target.len() <= MAX_FIELD_LEN
             && resolved.addresses.len() <= warren_core::net::destination::MAX_ADDRESSES
-            && resolved.addresses.iter().all(|address| address.parse::<std::net::IpAddr>().is_ok())
+            && resolved
+                .addresses
+                .iter()
+                .all(|address| address.parse::<std::net::IpAddr>().is_ok())
     });
     report.resolved_targets.shrink_to_fit();
     super::tcp_stats::bound_tcp_stats(&mut report.tcp_stats);
@@ -271,18 +347,33 @@ fn member_with_attributes(attributes: &AgentAttributes) -> v1::Member {
     let declared = attributes.quick_start.as_ref();
     v1::Member {
         labels: attributes.labels.iter().map(ToString::to_string).collect(),
-        quick_start_resource: declared.map(|declared| declared.resource.to_string()).unwrap_or_default(),
-        quick_start_target: declared.map(|declared| declared.target.to_string()).unwrap_or_default(),
+        quick_start_resource: declared
+            .map(|declared| declared.resource.to_string())
+            .unwrap_or_default(),
+        quick_start_target: declared
+            .map(|declared| declared.target.to_string())
+            .unwrap_or_default(),
         ..Default::default()
     }
 }
 
 /// Decodes a member's attributes. Invalid ones are dropped, since no selector could match them.
 fn attributes_from_proto(member: &v1::Member) -> AgentAttributes {
-    let labels = member.labels.iter().take(MAX_LABELS).filter_map(|label| label.parse().ok());
-    let declared = member.quick_start_resource.parse().ok().zip(member.quick_start_target.parse().ok());
+    let labels = member
+        .labels
+        .iter()
+        .take(MAX_LABELS)
+        .filter_map(|label| label.parse().ok());
+    let declared = member
+        .quick_start_resource
+        .parse()
+        .ok()
+        .zip(member.quick_start_target.parse().ok());
     let quick_start = declared.map(|(resource, target)| QuickStartDeclaration { resource, target });
-    AgentAttributes { labels: labels.collect(), quick_start }
+    AgentAttributes {
+        labels: labels.collect(),
+        quick_start,
+    }
 }
 
 fn truncated_health_from_proto(health: Option<&v1::Health>) -> Result<HealthRecord, ConvertError> {
@@ -317,7 +408,10 @@ mod tests {
         let member = AgentId::from_random(7);
         let name = "db".parse::<Name>().unwrap();
         let resource = "db.corp:5432".parse().unwrap();
-        let resource = Resource { description: "main".into(), ..Resource::new(resource) };
+        let resource = Resource {
+            description: "main".into(),
+            ..Resource::new(resource)
+        };
         testing::install(&mut state, vec![testing::resource(name.clone(), resource)]);
         let commands = [
             GroupCommand::Join {
@@ -338,7 +432,13 @@ mod tests {
         ];
         for (number, command) in commands.into_iter().enumerate() {
             let request = RequestId(number as u128);
-            state.apply(&Proposal { request, at_ms: 9, command }).unwrap();
+            state
+                .apply(&Proposal {
+                    request,
+                    at_ms: 9,
+                    command,
+                })
+                .unwrap();
         }
         state
     }
@@ -355,18 +455,36 @@ mod tests {
             exited_peers: BTreeSet::from([AgentId::from_random(9)]),
             last_log: 9,
             committed: 9,
-            raft: RaftReport { log_id: 4, voters: BTreeSet::from([me]), ..Default::default() },
+            raft: RaftReport {
+                log_id: 4,
+                voters: BTreeSet::from([me]),
+                ..Default::default()
+            },
             applied: 8,
             epoch: 1,
             ..GroupView::new(me, Arc::new(sample_state()))
         };
-        let mut own = v1::SelfReport { sessions: 4, ..Default::default() };
+        let mut own = v1::SelfReport {
+            sessions: 4,
+            ..Default::default()
+        };
         let mut vitals = HostUsage::default();
-        vitals.record(warren_core::status::host_usage::UsageMetric::FileDescriptors, 99, 100, 7);
+        vitals.record(
+            warren_core::status::host_usage::UsageMetric::FileDescriptors,
+            99,
+            100,
+            7,
+        );
         convert::set_usage(&mut own, &vitals);
         let read = snapshot_from_proto(&snapshot_to_proto(&view, own.clone())).unwrap();
         assert_eq!(
-            (read.member, read.leader, read.term, read.quorum, read.applied),
+            (
+                read.member,
+                read.leader,
+                read.term,
+                read.quorum,
+                read.applied
+            ),
             (me, Some(me), 3, true, 8)
         );
         let db: Name = "db".parse().unwrap();
@@ -386,18 +504,39 @@ mod tests {
     #[test]
     fn oversized_snapshot_is_rejected() {
         let members = vec![v1::Member::default(); MAX_MEMBERS + 1];
-        let long = vec![v1::Member { name: "a".repeat(MAX_FIELD_LEN + 1), ..Default::default() }];
-        let bulky = vec![v1::Member { name: "a".repeat(MAX_FIELD_LEN), ..Default::default() }; MAX_MEMBERS];
+        let long = vec![v1::Member {
+            name: "a".repeat(MAX_FIELD_LEN + 1),
+            ..Default::default()
+        }];
+        let bulky = vec![
+            v1::Member {
+                name: "a".repeat(MAX_FIELD_LEN),
+                ..Default::default()
+            };
+            MAX_MEMBERS
+        ];
         let table = [
             (
-                v1::GroupSnapshot { members: bulky, ..Default::default() },
+                v1::GroupSnapshot {
+                    members: bulky,
+                    ..Default::default()
+                },
                 "the list of agents exceeds the limit",
             ),
             (
-                v1::GroupSnapshot { members, ..Default::default() },
+                v1::GroupSnapshot {
+                    members,
+                    ..Default::default()
+                },
                 "too many agents: 1001 exceeds the limit of 1000",
             ),
-            (v1::GroupSnapshot { members: long, ..Default::default() }, "exceeds the limit of 300 bytes"),
+            (
+                v1::GroupSnapshot {
+                    members: long,
+                    ..Default::default()
+                },
+                "exceeds the limit of 300 bytes",
+            ),
         ];
         for (wire, expected) in table {
             let error = snapshot_from_proto(&wire).unwrap_err().to_string();
@@ -424,9 +563,17 @@ mod tests {
         let unknown = of(AgentId::from_random(9), "db");
         wire.health = vec![of(other, "db"), unknown.clone(), own.clone()];
         let keys = |wire: &v1::GroupSnapshot| -> Vec<_> {
-            snapshot_from_proto(wire).unwrap().resource_health.into_keys().map(|(member, _)| member).collect()
+            snapshot_from_proto(wire)
+                .unwrap()
+                .resource_health
+                .into_keys()
+                .map(|(member, _)| member)
+                .collect()
         };
-        assert_eq!(keys(&wire), BTreeSet::from([me, other]).into_iter().collect::<Vec<_>>());
+        assert_eq!(
+            keys(&wire),
+            BTreeSet::from([me, other]).into_iter().collect::<Vec<_>>()
+        );
         wire.health = vec![unknown; MAX_HEALTH_ENTRIES];
         wire.health.extend([of(other, "db"), own.clone()]);
         assert_eq!(keys(&wire), [me], "the other one's comes too late");
@@ -438,7 +585,12 @@ mod tests {
         let mut wire = snapshot_to_proto(&view, Default::default());
         let long = "é".repeat(MAX_MESSAGE_LEN);
         wire.error.clone_from(&long);
-        wire.health[0].health.as_mut().unwrap().message.clone_from(&long);
+        wire.health[0]
+            .health
+            .as_mut()
+            .unwrap()
+            .message
+            .clone_from(&long);
         wire.members[0].health.as_mut().unwrap().message = long;
         let read = snapshot_from_proto(&wire).unwrap();
         let member = read.member_health.values().next().unwrap();
@@ -449,7 +601,15 @@ mod tests {
 
     #[test]
     fn invalid_member_id_is_rejected() {
-        let wire = v1::GroupSnapshot { member: "bob".into(), ..Default::default() };
-        assert!(snapshot_from_proto(&wire).unwrap_err().to_string().contains("`bob` is not an agent ID"));
+        let wire = v1::GroupSnapshot {
+            member: "bob".into(),
+            ..Default::default()
+        };
+        assert!(
+            snapshot_from_proto(&wire)
+                .unwrap_err()
+                .to_string()
+                .contains("`bob` is not an agent ID")
+        );
     }
 }

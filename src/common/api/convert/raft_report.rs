@@ -15,7 +15,11 @@ pub(super) fn raft_report_to_proto(report: &RaftReport) -> v1::RaftReport {
         last_log_index: report.last_log_index,
         voters: report.voters.iter().map(ToString::to_string).collect(),
         failed: report.failed,
-        grant: report.grant.as_ref().map(ToString::to_string).unwrap_or_default(),
+        grant: report
+            .grant
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
     }
 }
 
@@ -29,8 +33,15 @@ pub(super) fn raft_report_from_proto(report: &v1::RaftReport) -> Result<RaftRepo
         log_id: report.log_id,
         last_log_term: report.last_log_term,
         last_log_index: report.last_log_index,
-        voters: report.voters.iter().take(MAX_VOTERS).map(|id| id.parse()).collect::<Result<_, _>>()?,
+        voters: report
+            .voters
+            .iter()
+            .take(MAX_VOTERS)
+            .map(|id| id.parse())
+            .collect::<Result<_, _>>()?,
         failed: report.failed,
-        grant: (!report.grant.is_empty()).then(|| report.grant.parse()).transpose()?,
+        grant: (!report.grant.is_empty())
+            .then(|| report.grant.parse())
+            .transpose()?,
     })
 }

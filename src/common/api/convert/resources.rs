@@ -4,8 +4,9 @@ use warren_core::{
     config::{
         LoginProtocol, Policy, Resource, ResourceType, WhenDown,
         spec::{
-            AgentsSpec, AuthSpec, BearerSpec, CallerAccess, HeaderSpec, HealthCheckSpec, HttpSpec, Interval,
-            LoginSpec, NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
+            AgentsSpec, AuthSpec, BearerSpec, CallerAccess, HeaderSpec, HealthCheckSpec, HttpSpec,
+            Interval, LoginSpec, NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec,
+            TlsMode, TlsSpec,
         },
     },
     with_login_protocols,
@@ -80,7 +81,10 @@ with_login_protocols!(type_conversions! { LoginProtocol });
 pub fn read_type(value: i32) -> Result<Option<ResourceType>, ConvertError> {
     let found = ResourceType::all().find(|kind| i32::from(resource_type(*kind)) == value);
     if found.is_none() && value != i32::from(v1::ResourceType::Unspecified) {
-        return Err(ConvertError::UnknownEnumValue { field: "type", value });
+        return Err(ConvertError::UnknownEnumValue {
+            field: "type",
+            value,
+        });
     }
     Ok(found)
 }
@@ -93,9 +97,30 @@ enumeration!(
     "policy",
     [P2c, RoundRobin, LeastSessions, Sticky, ActiveStandby]
 );
-enumeration!(when_down, read_when_down, WhenDown, WhenDown, "when_down", [Refuse, Accept]);
-enumeration!(callers, read_callers, CallerAccess, CallerAccess, "callers", [Auto, Open, Token, Networks]);
-enumeration!(tls_mode, read_tls_mode, TlsMode, TlsMode, "tls.mode", [Disable, Prefer, Require, Verify]);
+enumeration!(
+    when_down,
+    read_when_down,
+    WhenDown,
+    WhenDown,
+    "when_down",
+    [Refuse, Accept]
+);
+enumeration!(
+    callers,
+    read_callers,
+    CallerAccess,
+    CallerAccess,
+    "callers",
+    [Auto, Open, Token, Networks]
+);
+enumeration!(
+    tls_mode,
+    read_tls_mode,
+    TlsMode,
+    TlsMode,
+    "tls.mode",
+    [Disable, Prefer, Require, Verify]
+);
 
 /// A scalar field that is `optional` in an update request, and plain in the other messages.
 trait Scalar<T> {
@@ -193,8 +218,12 @@ macro_rules! resource_message {
 }
 
 with_login_protocols!(resource_message! { ResourceView, resource_view, LoginProtocol });
-with_login_protocols!(resource_message! { CreateResourceRequest, create_resource_request, LoginProtocol });
-with_login_protocols!(resource_message! { UpdateResourceRequest, update_resource_request, LoginProtocol });
+with_login_protocols!(
+    resource_message! { CreateResourceRequest, create_resource_request, LoginProtocol }
+);
+with_login_protocols!(
+    resource_message! { UpdateResourceRequest, update_resource_request, LoginProtocol }
+);
 
 /// Returns `None` for an empty string, which is how protobuf represents a missing one.
 fn text(text: String) -> Option<String> {
@@ -209,17 +238,39 @@ fn secret(spec: Option<SecretSpec>) -> Option<v1::SecretRef> {
     spec.map(|SecretSpec { secret }| v1::SecretRef { secret })
 }
 
-fn read_agents(v1::AgentSelector { names, labels, quick_start }: v1::AgentSelector) -> AgentsSpec {
-    AgentsSpec { names, labels, quick_start }
+fn read_agents(
+    v1::AgentSelector {
+        names,
+        labels,
+        quick_start,
+    }: v1::AgentSelector,
+) -> AgentsSpec {
+    AgentsSpec {
+        names,
+        labels,
+        quick_start,
+    }
 }
 
-fn agents(AgentsSpec { names, labels, quick_start }: AgentsSpec) -> v1::AgentSelector {
-    v1::AgentSelector { names, labels, quick_start }
+fn agents(
+    AgentsSpec {
+        names,
+        labels,
+        quick_start,
+    }: AgentsSpec,
+) -> v1::AgentSelector {
+    v1::AgentSelector {
+        names,
+        labels,
+        quick_start,
+    }
 }
 
 fn read_health_check(check: &v1::HealthCheck) -> HealthCheckSpec {
     // A negative duration becomes zero, which validation rejects.
-    let interval = check.interval.map(|interval| Interval(interval.try_into().unwrap_or_default()));
+    let interval = check
+        .interval
+        .map(|interval| Interval(interval.try_into().unwrap_or_default()));
     HealthCheckSpec {
         disabled: check.disabled(),
         interval,
@@ -234,7 +285,9 @@ fn read_health_check(check: &v1::HealthCheck) -> HealthCheckSpec {
 fn health_check(spec: HealthCheckSpec) -> v1::HealthCheck {
     v1::HealthCheck {
         disabled: spec.disabled.then_some(true),
-        interval: spec.interval.map(|Interval(interval)| interval.try_into().unwrap_or_default()),
+        interval: spec
+            .interval
+            .map(|Interval(interval)| interval.try_into().unwrap_or_default()),
         path: spec.path,
         status: spec.status,
         send: spec.send,
@@ -244,11 +297,19 @@ fn health_check(spec: HealthCheckSpec) -> v1::HealthCheck {
 }
 
 fn read_tls(tls: v1::TlsSettings) -> Result<TlsSpec, ConvertError> {
-    Ok(TlsSpec { mode: read_tls_mode(tls.mode.unwrap_or_default())?, ca: read_secret(tls.ca), pin: tls.pin })
+    Ok(TlsSpec {
+        mode: read_tls_mode(tls.mode.unwrap_or_default())?,
+        ca: read_secret(tls.ca),
+        pin: tls.pin,
+    })
 }
 
 fn tls(spec: TlsSpec) -> v1::TlsSettings {
-    v1::TlsSettings { mode: spec.mode.map(|mode| tls_mode(mode).into()), ca: secret(spec.ca), pin: spec.pin }
+    v1::TlsSettings {
+        mode: spec.mode.map(|mode| tls_mode(mode).into()),
+        ca: secret(spec.ca),
+        pin: spec.pin,
+    }
 }
 
 fn read_login(settings: v1::LoginSettings) -> Result<LoginSpec, ConvertError> {
@@ -292,16 +353,25 @@ fn http(spec: HttpSpec) -> v1::HttpSettings {
 }
 
 fn read_http_auth(auth: v1::HttpAuth) -> AuthSpec {
-    let password =
-        |auth: v1::PasswordAuth| PasswordSpec { user: text(auth.user), password: read_secret(auth.password) };
+    let password = |auth: v1::PasswordAuth| PasswordSpec {
+        user: text(auth.user),
+        password: read_secret(auth.password),
+    };
     let mut spec = AuthSpec::default();
     match auth.method {
         None => {}
         Some(Method::Basic(auth)) => spec.basic = Some(password(auth)),
         Some(Method::Ntlm(auth)) => spec.ntlm = Some(password(auth)),
-        Some(Method::Bearer(auth)) => spec.bearer = Some(BearerSpec { token: read_secret(auth.token) }),
+        Some(Method::Bearer(auth)) => {
+            spec.bearer = Some(BearerSpec {
+                token: read_secret(auth.token),
+            })
+        }
         Some(Method::Header(auth)) => {
-            spec.header = Some(HeaderSpec { name: text(auth.name), value: read_secret(auth.value) });
+            spec.header = Some(HeaderSpec {
+                name: text(auth.name),
+                value: read_secret(auth.value),
+            });
         }
         Some(Method::Oauth(auth)) => {
             spec.oauth = Some(OAuthSpec {
@@ -320,8 +390,10 @@ fn http_auth(spec: AuthSpec) -> v1::HttpAuth {
         user: spec.user.unwrap_or_default(),
         password: secret(spec.password),
     };
-    let header =
-        |spec: HeaderSpec| v1::HeaderAuth { name: spec.name.unwrap_or_default(), value: secret(spec.value) };
+    let header = |spec: HeaderSpec| v1::HeaderAuth {
+        name: spec.name.unwrap_or_default(),
+        value: secret(spec.value),
+    };
     let oauth = |spec: OAuthSpec| v1::OAuthClientCredentials {
         token_url: spec.token_url.unwrap_or_default(),
         client_id: spec.client_id.unwrap_or_default(),
@@ -330,7 +402,13 @@ fn http_auth(spec: AuthSpec) -> v1::HttpAuth {
     };
     let method = (spec.basic.map(password).map(Method::Basic))
         .or_else(|| spec.ntlm.map(password).map(Method::Ntlm))
-        .or_else(|| spec.bearer.map(|spec| Method::Bearer(v1::BearerAuth { token: secret(spec.token) })))
+        .or_else(|| {
+            spec.bearer.map(|spec| {
+                Method::Bearer(v1::BearerAuth {
+                    token: secret(spec.token),
+                })
+            })
+        })
         .or_else(|| spec.header.map(header).map(Method::Header))
         .or_else(|| spec.oauth.map(oauth).map(Method::Oauth));
     v1::HttpAuth { method }
@@ -376,9 +454,16 @@ resources:
 
     #[test]
     fn every_type_round_trips_through_protobuf() {
-        for expected in GroupConfig::parse("t", CONFIG).unwrap().resources.into_values() {
+        for expected in GroupConfig::parse("t", CONFIG)
+            .unwrap()
+            .resources
+            .into_values()
+        {
             let message = v1::ResourceView::default().with_spec((&expected).into());
-            assert_eq!(Resource::try_from(message.to_spec().unwrap()).unwrap(), expected);
+            assert_eq!(
+                Resource::try_from(message.to_spec().unwrap()).unwrap(),
+                expected
+            );
         }
     }
 
@@ -393,7 +478,10 @@ resources:
 
     #[test]
     fn an_empty_update_sets_nothing() {
-        assert_eq!(v1::UpdateResourceRequest::default().to_spec().unwrap(), ResourceSpec::default());
+        assert_eq!(
+            v1::UpdateResourceRequest::default().to_spec().unwrap(),
+            ResourceSpec::default()
+        );
         assert_eq!(
             v1::UpdateResourceRequest::default().with_spec(ResourceSpec::default()),
             Default::default()
@@ -402,9 +490,20 @@ resources:
 
     #[test]
     fn errors_name_the_field() {
-        let settings = Some(v1::resource_view::Settings::Postgres(v1::LoginSettings::default()));
-        let message = v1::ResourceView { target: "a:1".into(), settings, ..Default::default() };
-        let error = Resource::try_from(message.to_spec().unwrap()).unwrap_err().to_string();
-        assert_eq!(error, "postgres.user: required; postgres.password: required");
+        let settings = Some(v1::resource_view::Settings::Postgres(
+            v1::LoginSettings::default(),
+        ));
+        let message = v1::ResourceView {
+            target: "a:1".into(),
+            settings,
+            ..Default::default()
+        };
+        let error = Resource::try_from(message.to_spec().unwrap())
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            error,
+            "postgres.user: required; postgres.password: required"
+        );
     }
 }

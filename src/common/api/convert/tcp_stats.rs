@@ -23,13 +23,16 @@ pub fn tcp_stats_to_proto(all: Vec<TunnelTcpStats>) -> Vec<v1::TcpStats> {
 
 /// Drops the entries of an agent's report that no honest agent would send.
 pub(super) fn bound_tcp_stats(all: &mut Vec<v1::TcpStats>) {
-    let is_name = |text: &str| text.len() <= MAX_NAME_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_name =
+        |text: &str| text.len() <= MAX_NAME_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
     let is_rtt = |rtt: prost_types::Duration| {
         (0..3_600).contains(&rtt.seconds) && (0..1_000_000_000).contains(&rtt.nanos)
     };
     all.truncate(MAX_REPORTED_TUNNELS);
     all.retain(|stats| {
-        is_name(&stats.tunnel) && is_name(&stats.congestion_control) && stats.rtt.is_some_and(is_rtt)
+        is_name(&stats.tunnel)
+            && is_name(&stats.congestion_control)
+            && stats.rtt.is_some_and(is_rtt)
     });
     all.shrink_to_fit();
 }
@@ -40,10 +43,19 @@ mod tests {
 
     #[test]
     fn hostile_reports_are_bounded() {
-        let named =
-            |name: &str| TunnelTcpStats { congestion_control: name.into(), ..TunnelTcpStats::default() };
-        let mut all = tcp_stats_to_proto(["\x1b[2J", &"x".repeat(17), "bbr", "bbr"].map(named).to_vec());
-        all[2].rtt = Some(prost_types::Duration { seconds: i64::MAX, nanos: -1 });
+        let named = |name: &str| TunnelTcpStats {
+            congestion_control: name.into(),
+            ..TunnelTcpStats::default()
+        };
+        let mut all = tcp_stats_to_proto(
+            ["\x1b[2J", &"x".repeat(17), "bbr", "bbr"]
+                .map(named)
+                .to_vec(),
+        );
+        all[2].rtt = Some(prost_types::Duration {
+            seconds: i64::MAX,
+            nanos: -1,
+        });
         all.resize(100, all[3].clone());
         bound_tcp_stats(&mut all);
         assert_eq!(all.len(), MAX_REPORTED_TUNNELS - 3);

@@ -15,9 +15,19 @@ pub fn set_usage(report: &mut v1::SelfReport, usage: &HostUsage) {
 }
 
 pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {
-    let UsageSample { used, limit, status, since_ms } = *reading;
+    let UsageSample {
+        used,
+        limit,
+        status,
+        since_ms,
+    } = *reading;
     let status = health_status_to_proto(status).into();
-    v1::Usage { used, limit, status, since_time: time::from_millis(since_ms) }
+    v1::Usage {
+        used,
+        limit,
+        status,
+        since_time: time::from_millis(since_ms),
+    }
 }
 
 /// Decodes the usage fields of `report`. A missing measurement counts as healthy.
@@ -27,11 +37,22 @@ pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {
 /// Fails if a status is unspecified or unknown.
 pub fn usage_from_proto(report: &v1::SelfReport) -> Result<HostUsage, ConvertError> {
     let read = |one: &Option<v1::Usage>| -> Result<UsageSample, ConvertError> {
-        let Some(v1::Usage { used, limit, status, since_time }) = *one else {
+        let Some(v1::Usage {
+            used,
+            limit,
+            status,
+            since_time,
+        }) = *one
+        else {
             return Ok(UsageSample::default());
         };
         let status = health_status_from_proto(status)?;
-        Ok(UsageSample { used, limit, status, since_ms: time::to_millis(since_time) })
+        Ok(UsageSample {
+            used,
+            limit,
+            status,
+            since_ms: time::to_millis(since_time),
+        })
     };
     Ok(HostUsage {
         cpu: read(&report.cpu)?,

@@ -30,7 +30,9 @@ impl CircuitBreaker {
     /// Whether the breaker is open or a trial session is in progress.
     pub(super) fn is_blocking(&self, now: Instant) -> bool {
         self.open_until(now).is_some()
-            || self.trial_started.is_some_and(|since| now.saturating_duration_since(since) < TRIAL_TIMEOUT)
+            || self
+                .trial_started
+                .is_some_and(|since| now.saturating_duration_since(since) < TRIAL_TIMEOUT)
     }
 
     /// Returns the end of the open period, or `None` if the breaker is not open.
@@ -76,7 +78,11 @@ impl CircuitBreaker {
         self.failures = 0;
         self.tripped = true;
         self.trips = self.trips.saturating_add(1).max(min_trips);
-        self.until = Some(now + BASE_EJECTION_TIME.saturating_mul(self.trips).min(MAX_EJECTION_TIME));
+        self.until = Some(
+            now + BASE_EJECTION_TIME
+                .saturating_mul(self.trips)
+                .min(MAX_EJECTION_TIME),
+        );
     }
 
     /// Closes the breaker, even if its open period has not ended.
@@ -92,16 +98,24 @@ impl CircuitBreaker {
     /// Whether the breaker is open, or has only just become half-open. Without a session for the trial, nothing
     /// is known about the member after that.
     pub(super) fn is_ejecting(&self, now: Instant) -> bool {
-        self.tripped && self.until.is_some_and(|until| now < until + BASE_EJECTION_TIME)
+        self.tripped
+            && self
+                .until
+                .is_some_and(|until| now < until + BASE_EJECTION_TIME)
     }
 
     /// Returns a closed breaker that keeps only the trip count, for a member that has restarted.
     pub(super) fn after_restart(&self) -> Self {
-        Self { trips: self.trips, until: self.until, ..Self::default() }
+        Self {
+            trips: self.trips,
+            until: self.until,
+            ..Self::default()
+        }
     }
 
     /// Whether the breaker was last open so long ago that its trip count starts again from zero.
     pub(super) fn is_trip_count_expired(&self, now: Instant) -> bool {
-        self.until.is_none_or(|until| now.saturating_duration_since(until) > TRIP_RESET_TIMEOUT)
+        self.until
+            .is_none_or(|until| now.saturating_duration_since(until) > TRIP_RESET_TIMEOUT)
     }
 }

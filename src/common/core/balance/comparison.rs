@@ -103,9 +103,15 @@ impl Comparison {
         self.last_assignment = now;
         let mut probe_share = PROBE_SHARE;
         if self.is_unresponsive && !is_pinned {
-            probe_share = gap.div_duration_f64(UNRESPONSIVE_PROBE_INTERVAL).min(PROBE_SHARE);
+            probe_share = gap
+                .div_duration_f64(UNRESPONSIVE_PROBE_INTERVAL)
+                .min(PROBE_SHARE);
         }
-        Assignment { started: self.started, is_probe: draw < probe_share, probe_share }
+        Assignment {
+            started: self.started,
+            is_probe: draw < probe_share,
+            probe_share,
+        }
     }
 
     /// Records the outcome of an assigned session: its fault, or `None` if it was served.
@@ -132,9 +138,13 @@ impl Comparison {
         }
         self.evidence.sessions += u32::from(assignment.is_probe);
         self.evidence.peers_sessions += u32::from(!assignment.is_probe);
-        let needed_bits = if self.is_unresponsive { UNRESPONSIVE_OUTLIER_BITS } else { OUTLIER_BITS };
-        let has_both_sides =
-            self.failed_probes >= MIN_FAILED_PROBES && self.evidence.peers_served >= MIN_SERVED_CONTROLS;
+        let needed_bits = if self.is_unresponsive {
+            UNRESPONSIVE_OUTLIER_BITS
+        } else {
+            OUTLIER_BITS
+        };
+        let has_both_sides = self.failed_probes >= MIN_FAILED_PROBES
+            && self.evidence.peers_served >= MIN_SERVED_CONTROLS;
         if self.bits < CLEARED_BITS {
             ComparisonResult::Cleared
         } else if self.bits >= needed_bits && has_both_sides {
@@ -146,10 +156,17 @@ impl Comparison {
 
     /// How much likelier the session's draw is, given its outcome, if the suspect is faulty than if it is not.
     fn likelihood_ratio(&self, assignment: Assignment, has_failed: bool) -> f64 {
-        let (probe_rate, control_rate) =
-            if has_failed { (1.0, self.failure_rate) } else { (FAULTY_SUCCESS_RATE, 1.0) };
+        let (probe_rate, control_rate) = if has_failed {
+            (1.0, self.failure_rate)
+        } else {
+            (FAULTY_SUCCESS_RATE, 1.0)
+        };
         let share = assignment.probe_share;
         let overall_rate = share * probe_rate + (1.0 - share) * control_rate;
-        if assignment.is_probe { probe_rate / overall_rate } else { control_rate / overall_rate }
+        if assignment.is_probe {
+            probe_rate / overall_rate
+        } else {
+            control_rate / overall_rate
+        }
     }
 }

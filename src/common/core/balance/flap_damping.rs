@@ -24,18 +24,25 @@ pub(super) struct FlapPenalty {
 
 impl FlapPenalty {
     pub(super) fn new(now: Instant) -> Self {
-        Self { penalty: 0.0, updated_at: now }
+        Self {
+            penalty: 0.0,
+            updated_at: now,
+        }
     }
 
     pub(super) fn record_disconnect(&mut self, now: Instant) {
-        *self = Self { penalty: (self.penalty_at(now) + 1.0).min(MAX_PENALTY), updated_at: now };
+        *self = Self {
+            penalty: (self.penalty_at(now) + 1.0).min(MAX_PENALTY),
+            updated_at: now,
+        };
     }
 
     /// Returns until when a flapping member that connects at `now` is excluded from routing, or `None` if its
     /// penalty is below the threshold.
     pub(super) fn suppressed_until(&self, now: Instant) -> Option<Instant> {
         let penalty = self.penalty_at(now);
-        (penalty >= SUPPRESS_THRESHOLD).then(|| now + HALF_LIFE.mul_f64((penalty / REUSE_THRESHOLD).log2()))
+        (penalty >= SUPPRESS_THRESHOLD)
+            .then(|| now + HALF_LIFE.mul_f64((penalty / REUSE_THRESHOLD).log2()))
     }
 
     pub(super) fn has_decayed(&self, now: Instant) -> bool {
@@ -60,7 +67,9 @@ mod tests {
             now += Duration::from_secs(interval_secs);
             flaps.record_disconnect(now);
         }
-        flaps.suppressed_until(now).map(|until| (until - now).as_secs())
+        flaps
+            .suppressed_until(now)
+            .map(|until| (until - now).as_secs())
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    FAILURE_LATENCY, MAX_CONSECUTIVE_FAILURES, SLOW_START_MIN_SHARE, circuit_breaker::CircuitBreaker,
+    FAILURE_LATENCY, MAX_CONSECUTIVE_FAILURES, SLOW_START_MIN_SHARE,
+    circuit_breaker::CircuitBreaker,
 };
 use crate::group::timing::Timing;
 
@@ -29,8 +30,18 @@ impl MemberStats {
         breaker: CircuitBreaker,
         suppressed_until: Option<Instant>,
     ) -> Self {
-        let slow_start_since = if warm { suppressed_until } else { Some(suppressed_until.unwrap_or(now)) };
-        Self { latency: None, breaker, suppressed_until, slow_start_since, connected_at: now }
+        let slow_start_since = if warm {
+            suppressed_until
+        } else {
+            Some(suppressed_until.unwrap_or(now))
+        };
+        Self {
+            latency: None,
+            breaker,
+            suppressed_until,
+            slow_start_since,
+            connected_at: now,
+        }
     }
 
     pub(super) fn is_past_slow_start(&self, now: Instant) -> bool {
@@ -55,7 +66,9 @@ impl MemberStats {
 
     /// The fraction of the member's weight that applies, from [`SLOW_START_MIN_SHARE`] to 1.
     pub(super) fn slow_start_factor(&self, now: Instant) -> f64 {
-        let Some(since) = self.slow_start_since else { return 1.0 };
+        let Some(since) = self.slow_start_since else {
+            return 1.0;
+        };
         let progress = now.saturating_duration_since(since).as_secs_f64()
             / Timing::current().slow_start_window.as_secs_f64();
         SLOW_START_MIN_SHARE + (1.0 - SLOW_START_MIN_SHARE) * progress.min(1.0)
@@ -63,14 +76,17 @@ impl MemberStats {
 
     /// The expected time to open a session, in seconds, or `None` before the first measurement.
     pub(super) fn latency(&self, now: Instant) -> Option<f64> {
-        self.latency.as_ref().map(|latency| latency.estimate_at(now))
+        self.latency
+            .as_ref()
+            .map(|latency| latency.estimate_at(now))
     }
 
     pub(super) fn record_success(&mut self, sample: Duration, now: Instant) {
         let sample = sample.as_secs_f64();
         let latency = self.latency.take();
-        self.latency =
-            Some(latency.map_or(PeakEwma::new(sample, now), |latency| latency.with_sample(sample, now)));
+        self.latency = Some(latency.map_or(PeakEwma::new(sample, now), |latency| {
+            latency.with_sample(sample, now)
+        }));
         if self.breaker.record_success(now) {
             self.slow_start_since = Some(now);
         }
@@ -79,7 +95,10 @@ impl MemberStats {
     pub(super) fn record_failure(&mut self, may_eject: bool, now: Instant) {
         // Unlike a single slow sample, a failure replaces the average immediately.
         self.latency = Some(PeakEwma::new(FAILURE_LATENCY.as_secs_f64(), now));
-        if self.breaker.record_failure(MAX_CONSECUTIVE_FAILURES, may_eject, now) {
+        if self
+            .breaker
+            .record_failure(MAX_CONSECUTIVE_FAILURES, may_eject, now)
+        {
             // The ejection is the penalty. Afterwards the latency is measured from scratch.
             self.latency = None;
         }
@@ -102,7 +121,11 @@ struct PeakEwma {
 
 impl PeakEwma {
     fn new(sample: f64, updated_at: Instant) -> Self {
-        Self { estimate: sample, last: sample, updated_at }
+        Self {
+            estimate: sample,
+            last: sample,
+            updated_at,
+        }
     }
 
     fn estimate_at(&self, now: Instant) -> f64 {
@@ -113,7 +136,11 @@ impl PeakEwma {
         // A new open always counts, however soon it follows the last one.
         let decay = self.decay_factor(now).min(1.0 - MIN_SAMPLE_WEIGHT);
         let average = self.estimate * decay + sample * (1.0 - decay);
-        Self { estimate: sample.min(self.last).max(average), last: sample, updated_at: now }
+        Self {
+            estimate: sample.min(self.last).max(average),
+            last: sample,
+            updated_at: now,
+        }
     }
 
     fn decay_factor(&self, now: Instant) -> f64 {

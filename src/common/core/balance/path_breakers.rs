@@ -58,7 +58,13 @@ pub struct OutlierEvidence {
 
 impl fmt::Display for OutlierEvidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { fault, failed, sessions, peers_served, peers_sessions } = self;
+        let Self {
+            fault,
+            failed,
+            sessions,
+            peers_served,
+            peers_sessions,
+        } = self;
         let what = fault.describe();
         write!(
             f,
@@ -129,16 +135,29 @@ impl FailureRate {
 
 impl PathBreakers {
     pub(super) fn new(revision: Revision) -> Self {
-        Self { revision, ..Self::default() }
+        Self {
+            revision,
+            ..Self::default()
+        }
     }
 
     pub(super) fn exclusion(&self, agent: AgentId, now: Instant) -> Option<Exclusion> {
-        let path = self.paths.get(&agent).filter(|path| path.breaker.is_blocking(now))?;
-        Some(if path.fails_after_connecting() { Exclusion::Outlier } else { Exclusion::Unreachable })
+        let path = self
+            .paths
+            .get(&agent)
+            .filter(|path| path.breaker.is_blocking(now))?;
+        Some(if path.fails_after_connecting() {
+            Exclusion::Outlier
+        } else {
+            Exclusion::Unreachable
+        })
     }
 
     pub(super) fn expectation(&self) -> ResponseExpectation {
-        ResponseExpectation { deadline: self.times.deadline(), has_greeting: self.has_greeting }
+        ResponseExpectation {
+            deadline: self.times.deadline(),
+            has_greeting: self.has_greeting,
+        }
     }
 
     pub(super) fn on_selected(&mut self, agent: AgentId, now: Instant) {
@@ -151,18 +170,26 @@ impl PathBreakers {
     pub(super) fn find_suspect(&self, choices: &[AgentId], is_pinned: bool) -> Option<AgentId> {
         let is_suspect = |agent: &AgentId| match &self.comparison {
             Some(comparison) => comparison.suspect == *agent,
-            None => self.paths.get(agent).is_some_and(|path| path.is_suspicious(is_pinned)),
+            None => self
+                .paths
+                .get(agent)
+                .is_some_and(|path| path.is_suspicious(is_pinned)),
         };
         choices.iter().copied().find(is_suspect)
     }
 
     /// Returns the members that have failed repeatedly since their last success.
     pub(super) fn failing_members(&self) -> impl Iterator<Item = AgentId> {
-        self.paths.iter().filter(|(_, path)| path.run.is_some_and(|run| run.length > 1)).map(|(id, _)| *id)
+        self.paths
+            .iter()
+            .filter(|(_, path)| path.run.is_some_and(|run| run.length > 1))
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn has_failed_recently(&self, agent: AgentId) -> bool {
-        self.paths.get(&agent).is_some_and(|path| path.failure_rate.0 > INITIAL_FAILURE_RATE)
+        self.paths
+            .get(&agent)
+            .is_some_and(|path| path.failure_rate.0 > INITIAL_FAILURE_RATE)
     }
 
     /// Makes a session part of the comparison of `suspect`. See [`Comparison::assign`].
@@ -176,21 +203,37 @@ impl PathBreakers {
         if self.comparison.is_none() {
             let run = self.paths.get(&suspect)?.run?;
             let failure_rate = run.resource_rate.clamp(MIN_FAILURE_RATE, MAX_FAILURE_RATE);
-            self.comparison = Some(Comparison::new(suspect, run.last_fault, run.length, failure_rate, now));
+            self.comparison = Some(Comparison::new(
+                suspect,
+                run.last_fault,
+                run.length,
+                failure_rate,
+                now,
+            ));
         }
         Some(self.comparison.as_mut()?.assign(is_pinned, draw, now))
     }
 
     /// Ends a comparison that cannot progress, so that another member can be compared.
-    pub(super) fn end_stalled_comparison(&mut self, is_available: impl Fn(AgentId) -> bool, now: Instant) {
-        if self.comparison.as_ref().is_some_and(|one| one.is_expired(now) || !is_available(one.suspect)) {
+    pub(super) fn end_stalled_comparison(
+        &mut self,
+        is_available: impl Fn(AgentId) -> bool,
+        now: Instant,
+    ) {
+        if self
+            .comparison
+            .as_ref()
+            .is_some_and(|one| one.is_expired(now) || !is_available(one.suspect))
+        {
             self.end_comparison();
         }
     }
 
     /// Records that `agent` has connected to the target.
     pub(super) fn record_reached(&mut self, agent: AgentId, now: Instant) {
-        let Some(path) = self.paths.get_mut(&agent) else { return };
+        let Some(path) = self.paths.get_mut(&agent) else {
+            return;
+        };
         if !(path.breaker.is_tripped() && path.fails_after_connecting()) {
             path.breaker.record_success(now);
         }
@@ -205,8 +248,15 @@ impl PathBreakers {
         now: Instant,
     ) -> Option<OutlierEvidence> {
         let path = self.paths.entry(agent).or_default();
-        let misses = if path.breaker.is_tripped() { 1 } else { MAX_CONSECUTIVE_MISSES };
-        if !path.breaker.record_failure(MAX_CONSECUTIVE_MISSES, true, now) {
+        let misses = if path.breaker.is_tripped() {
+            1
+        } else {
+            MAX_CONSECUTIVE_MISSES
+        };
+        if !path
+            .breaker
+            .record_failure(MAX_CONSECUTIVE_MISSES, true, now)
+        {
             return None;
         }
         let evidence = OutlierEvidence {
@@ -249,24 +299,35 @@ impl PathBreakers {
         }
         let failed_trial = path.record(fault, self.failure_rate, now);
         self.failure_rate.record(fault.is_some());
-        let outlier = assignment.and_then(|assignment| self.record_comparison(assignment, fault, now));
+        let outlier =
+            assignment.and_then(|assignment| self.record_comparison(assignment, fault, now));
         outlier.or(failed_trial.map(|evidence| (agent, evidence)))
     }
 
     /// Returns the members that are ejected.
-    pub(super) fn ejected_members(&self, now: Instant) -> impl Iterator<Item = (AgentId, OutlierEvidence)> {
-        let ejected = self.paths.iter().filter(move |(_, path)| path.breaker.is_ejecting(now));
+    pub(super) fn ejected_members(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (AgentId, OutlierEvidence)> {
+        let ejected = self
+            .paths
+            .iter()
+            .filter(move |(_, path)| path.breaker.is_ejecting(now));
         ejected.filter_map(|(id, path)| Some((*id, path.evidence?)))
     }
 
-    pub(super) fn slow_members(&self, now: Instant) -> impl Iterator<Item = (AgentId, SlowEvidence)> {
+    pub(super) fn slow_members(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (AgentId, SlowEvidence)> {
         self.times.slow_members(now).filter(|_| !self.is_sticky)
     }
 
     pub(super) fn remove_member(&mut self, agent: AgentId) {
         self.paths.remove(&agent);
         self.times.remove_member(agent);
-        self.comparison.take_if(|comparison| comparison.suspect == agent);
+        self.comparison
+            .take_if(|comparison| comparison.suspect == agent);
     }
 
     fn record_answer(&mut self, agent: AgentId, after: Duration, now: Instant) {
@@ -276,7 +337,8 @@ impl PathBreakers {
 
     fn record_late_answer(&mut self, agent: AgentId, after: Duration, now: Instant) {
         if after <= self.times.deadline() * LATE_ANSWER_FACTOR {
-            self.comparison.take_if(|comparison| comparison.suspect == agent && comparison.is_unresponsive);
+            self.comparison
+                .take_if(|comparison| comparison.suspect == agent && comparison.is_unresponsive);
             self.paths.entry(agent).or_default().run = None;
         }
         self.record_answer(agent, after, now);
@@ -303,8 +365,14 @@ impl PathBreakers {
             ComparisonResult::Outlier(evidence) => {
                 let suspect = self.end_comparison()?;
                 let path = self.paths.get_mut(&suspect)?;
-                path.breaker
-                    .open(if evidence.fault == PathFault::Timeout { UNRESPONSIVE_TRIPS } else { 1 }, now);
+                path.breaker.open(
+                    if evidence.fault == PathFault::Timeout {
+                        UNRESPONSIVE_TRIPS
+                    } else {
+                        1
+                    },
+                    now,
+                );
                 path.evidence = Some(evidence);
                 Some((suspect, evidence))
             }
@@ -322,11 +390,14 @@ impl PathBreakers {
 impl Path {
     /// Whether the member was last ejected for a fault that a successful connection does not disprove.
     fn fails_after_connecting(&self) -> bool {
-        self.evidence.is_some_and(|evidence| evidence.fault != PathFault::Unreachable)
+        self.evidence
+            .is_some_and(|evidence| evidence.fault != PathFault::Unreachable)
     }
 
     fn is_suspicious(&self, is_pinned: bool) -> bool {
-        let Some(run) = self.run.filter(|_| !self.breaker.is_tripped()) else { return false };
+        let Some(run) = self.run.filter(|_| !self.breaker.is_tripped()) else {
+            return false;
+        };
         // The callers that are pinned to a member may fail more often than the others.
         let (min_length, rate) = if is_pinned {
             (MIN_PINNED_RUN, run.own_rate.max(run.resource_rate))
@@ -357,7 +428,11 @@ impl Path {
             resource_rate: resource_rate.0,
             own_rate,
         });
-        self.run = Some(FailureRun { length: run.length.saturating_add(1), last_fault, ..run });
+        self.run = Some(FailureRun {
+            length: run.length.saturating_add(1),
+            last_fault,
+            ..run
+        });
         if !(self.breaker.is_tripped() && self.breaker.record_failure(1, true, now)) {
             return None;
         }

@@ -54,7 +54,11 @@ pub(super) fn rank_candidates(
     let scores = score_candidates(balancer, candidates, now);
     let mut records = record_exclusions(balancer, request, candidates, &scores, compared, now);
     let is_rebalancing = balancer.is_rebalancing(request, now);
-    let mut rule = SelectionRule::Policy(if is_rebalancing { Policy::LeastSessions } else { request.policy });
+    let mut rule = SelectionRule::Policy(if is_rebalancing {
+        Policy::LeastSessions
+    } else {
+        request.policy
+    });
     if records.iter().all(|record| record.excluded.is_some()) {
         rule = SelectionRule::Panic;
     }
@@ -62,7 +66,10 @@ pub(super) fn rank_candidates(
         Some(exclusion) => rule == SelectionRule::Panic && exclusion.is_ignored_in_panic_mode(),
         None => true,
     };
-    let eligible = scores.into_iter().zip(&records).filter(|(_, record)| is_eligible(record.excluded));
+    let eligible = scores
+        .into_iter()
+        .zip(&records)
+        .filter(|(_, record)| is_eligible(record.excluded));
     let mut scored: Vec<ScoredCandidate> = eligible.map(|(scored, _)| scored).collect();
     rule = match scored.len() {
         0 => SelectionRule::NoCandidate,
@@ -105,12 +112,16 @@ pub(super) fn record_exclusions(
             member: candidate.agent,
             score: scored.score(),
             sessions: candidate.in_flight,
-            excluded: exclusion_reason(balancer, request, candidate, now)
-                .or(compared.contains(&candidate.agent).then_some(Exclusion::Compared)),
+            excluded: exclusion_reason(balancer, request, candidate, now).or(compared
+                .contains(&candidate.agent)
+                .then_some(Exclusion::Compared)),
         })
         .collect();
     if request.policy == Policy::ActiveStandby {
-        let standbys = records.iter_mut().filter(|record| record.excluded.is_none()).skip(1);
+        let standbys = records
+            .iter_mut()
+            .filter(|record| record.excluded.is_none())
+            .skip(1);
         standbys.for_each(|record| record.excluded = Some(Exclusion::Standby));
     } else {
         exclude_standby_tiers(&mut records, candidates);
@@ -133,10 +144,15 @@ fn sort_by_policy(
         // Ties are broken at random.
         random.shuffle(scored);
     }
-    if scored.windows(2).any(|pair| pair[0].weight != pair[1].weight) {
+    if scored
+        .windows(2)
+        .any(|pair| pair[0].weight != pair[1].weight)
+    {
         equalize_similar_latencies(scored);
     }
-    let is_weighted = scored.windows(2).any(|pair| pair[0].share.total_cmp(&pair[1].share).is_ne());
+    let is_weighted = scored
+        .windows(2)
+        .any(|pair| pair[0].share.total_cmp(&pair[1].share).is_ne());
     if is_weighted && matches!(request.policy, Policy::P2c | Policy::LeastSessions) {
         discount_fair_shares(scored);
         balancer.sort_by_turn(request.resource, scored, MAX_SAVED_TURNS);
@@ -153,15 +169,19 @@ fn sort_by_policy(
 
 /// Sorts by the load that one more session would cause. Latency and slow start do not count.
 fn sort_by_sessions_per_weight(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
-    let load =
-        |scored: &ScoredCandidate| (f64::from(scored.in_flight) + 1.0) / f64::from(scored.weight.max(1));
+    let load = |scored: &ScoredCandidate| {
+        (f64::from(scored.in_flight) + 1.0) / f64::from(scored.weight.max(1))
+    };
     random.shuffle(scored);
     scored.sort_by(|a, b| load(a).total_cmp(&load(b)));
 }
 
 /// Keeps a small delay, such as the hop to a peer gateway, from overriding the weights.
 fn equalize_similar_latencies(scored: &mut [ScoredCandidate]) {
-    let fastest = scored.iter().map(|scored| scored.latency).fold(f64::INFINITY, f64::min);
+    let fastest = scored
+        .iter()
+        .map(|scored| scored.latency)
+        .fold(f64::INFINITY, f64::min);
     for scored in scored {
         if scored.latency + LATENCY_FLOOR < (fastest + LATENCY_FLOOR) * WEIGHTED_LATENCY_FACTOR {
             scored.latency = fastest;
@@ -171,7 +191,10 @@ fn equalize_similar_latencies(scored: &mut [ScoredCandidate]) {
 
 /// Reduces each member's load to the sessions by which one more would exceed its share, rounded up.
 fn discount_fair_shares(scored: &mut [ScoredCandidate]) {
-    let sessions: f64 = scored.iter().map(|scored| f64::from(scored.in_flight)).sum();
+    let sessions: f64 = scored
+        .iter()
+        .map(|scored| f64::from(scored.in_flight))
+        .sum();
     let shares: f64 = scored.iter().map(|scored| scored.share).sum();
     for scored in scored {
         let quota = ((sessions + 1.0) * scored.share / shares).ceil() as u32;
@@ -187,31 +210,69 @@ fn exclusion_reason(
     now: Instant,
 ) -> Option<Exclusion> {
     let stats = balancer.members.get(&candidate.agent);
-    let path = balancer.paths.get(request.resource).and_then(|paths| paths.exclusion(candidate.agent, now));
+    let path = balancer
+        .paths
+        .get(request.resource)
+        .and_then(|paths| paths.exclusion(candidate.agent, now));
     // Brief conditions must not move an active/standby resource to another source address.
     let is_balanced = request.policy != Policy::ActiveStandby;
     let reasons = [
-        (candidate.tunnels == TunnelAvailability::None, Exclusion::NoTunnel),
+        (
+            candidate.tunnels == TunnelAvailability::None,
+            Exclusion::NoTunnel,
+        ),
         (!candidate.is_member, Exclusion::NotJoined),
-        (candidate.admin_state == MemberAdminState::Disabled, Exclusion::Disabled),
-        (candidate.admin_state == MemberAdminState::Draining, Exclusion::Draining),
-        (candidate.tunnels == TunnelAvailability::Draining, Exclusion::Draining),
-        (request.tried.contains(&candidate.agent), Exclusion::AlreadyTried),
-        (candidate.tunnels == TunnelAvailability::Suspect, Exclusion::Suspect),
-        (is_balanced && candidate.revision < request.revision, Exclusion::StaleConfig),
+        (
+            candidate.admin_state == MemberAdminState::Disabled,
+            Exclusion::Disabled,
+        ),
+        (
+            candidate.admin_state == MemberAdminState::Draining,
+            Exclusion::Draining,
+        ),
+        (
+            candidate.tunnels == TunnelAvailability::Draining,
+            Exclusion::Draining,
+        ),
+        (
+            request.tried.contains(&candidate.agent),
+            Exclusion::AlreadyTried,
+        ),
+        (
+            candidate.tunnels == TunnelAvailability::Suspect,
+            Exclusion::Suspect,
+        ),
+        (
+            is_balanced && candidate.revision < request.revision,
+            Exclusion::StaleConfig,
+        ),
         (candidate.health == HealthState::Down, Exclusion::Down),
-        (stats.is_some_and(|stats| stats.breaker().is_blocking(now)), Exclusion::Ejected),
-        (stats.is_some_and(|stats| stats.is_suppressed(now)), Exclusion::Flapping),
+        (
+            stats.is_some_and(|stats| stats.breaker().is_blocking(now)),
+            Exclusion::Ejected,
+        ),
+        (
+            stats.is_some_and(|stats| stats.is_suppressed(now)),
+            Exclusion::Flapping,
+        ),
         (path.is_some(), path.unwrap_or(Exclusion::Unreachable)),
         (is_balanced && candidate.exhausted, Exclusion::Overloaded),
     ];
-    reasons.into_iter().find(|(applies, _)| *applies).map(|(_, exclusion)| exclusion)
+    reasons
+        .into_iter()
+        .find(|(applies, _)| *applies)
+        .map(|(_, exclusion)| exclusion)
 }
 
 /// Excludes all members of lower priority than the best tier that has an eligible member.
 fn exclude_standby_tiers(records: &mut [CandidateRecord], candidates: &[Candidate]) {
-    let eligible = records.iter().zip(candidates).filter(|(record, _)| record.excluded.is_none());
-    let Some(first) = eligible.map(|(_, candidate)| candidate.tier).min() else { return };
+    let eligible = records
+        .iter()
+        .zip(candidates)
+        .filter(|(record, _)| record.excluded.is_none());
+    let Some(first) = eligible.map(|(_, candidate)| candidate.tier).min() else {
+        return;
+    };
     for (record, candidate) in records.iter_mut().zip(candidates) {
         if record.excluded.is_none() && candidate.tier > first {
             record.excluded = Some(Exclusion::Standby);
@@ -245,7 +306,9 @@ pub(super) fn score_candidates(
 }
 
 fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
-    let (sum, count) = numbers.fold((0.0, 0_u32), |(sum, count), number| (sum + number, count + 1));
+    let (sum, count) = numbers.fold((0.0, 0_u32), |(sum, count), number| {
+        (sum + number, count + 1)
+    });
     (count > 0).then(|| sum / f64::from(count))
 }
 
@@ -265,12 +328,21 @@ fn sort_by_p2c(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
 
 /// Sorts by rendezvous hash of the caller, with overloaded members last.
 fn sort_by_affinity(caller: u64, scored: &mut [ScoredCandidate]) {
-    let total = scored.iter().map(|scored| scored.in_flight).fold(0, u32::saturating_add);
+    let total = scored
+        .iter()
+        .map(|scored| scored.in_flight)
+        .fold(0, u32::saturating_add);
     let shares = scored.iter().map(|scored| scored.share).sum();
-    let rank = |scored: &ScoredCandidate| sticky::rendezvous_score(caller, scored.agent, scored.share);
-    let overloaded =
-        |scored: &ScoredCandidate| sticky::is_overloaded(scored.in_flight, total, scored.share, shares);
-    scored.sort_by(|a, b| overloaded(a).cmp(&overloaded(b)).then(rank(b).total_cmp(&rank(a))));
+    let rank =
+        |scored: &ScoredCandidate| sticky::rendezvous_score(caller, scored.agent, scored.share);
+    let overloaded = |scored: &ScoredCandidate| {
+        sticky::is_overloaded(scored.in_flight, total, scored.share, shares)
+    };
+    scored.sort_by(|a, b| {
+        overloaded(a)
+            .cmp(&overloaded(b))
+            .then(rank(b).total_cmp(&rank(a)))
+    });
 }
 
 impl Balancer {
@@ -278,7 +350,10 @@ impl Balancer {
     /// `saved_turns` of them.
     fn sort_by_turn(&mut self, resource: &Name, scored: &mut [ScoredCandidate], saved_turns: f64) {
         let turns = self.turns.entry(resource.clone()).or_default();
-        turns.set_shares(scored.iter().map(|scored| (scored.agent, scored.share)), saved_turns);
+        turns.set_shares(
+            scored.iter().map(|scored| (scored.agent, scored.share)),
+            saved_turns,
+        );
         scored.sort_by(|a, b| turns.pass(a.agent).total_cmp(&turns.pass(b.agent)));
     }
 }

@@ -62,7 +62,10 @@ impl Response {
         } else if bytes.starts_with(b"HTTP/1.") && bytes.get(8..10) == Some(b" 5") {
             Self::Failed(PathFault::ServerError)
         } else {
-            Self::Answered { after, is_greeting: is_greeting(bytes) }
+            Self::Answered {
+                after,
+                is_greeting: is_greeting(bytes),
+            }
         }
     }
 }
@@ -77,8 +80,15 @@ fn is_greeting(bytes: &[u8]) -> bool {
 /// Whether the bytes are what such a server sends instead of its greeting to turn a connection away. The two
 /// sentences are OpenSSH's.
 fn is_refusal(bytes: &[u8]) -> bool {
-    let prefixes: [&[u8]; 3] = [b"Not allowed at this time", b"Exceeded MaxStartups", b"* BYE"];
-    let is_error_reply = matches!(bytes, [b'4' | b'5', b'0'..=b'5', b'0'..=b'9', b' ' | b'-', ..]);
+    let prefixes: [&[u8]; 3] = [
+        b"Not allowed at this time",
+        b"Exceeded MaxStartups",
+        b"* BYE",
+    ];
+    let is_error_reply = matches!(
+        bytes,
+        [b'4' | b'5', b'0'..=b'5', b'0'..=b'9', b' ' | b'-', ..]
+    );
     is_error_reply || prefixes.iter().any(|prefix| bytes.starts_with(prefix))
 }
 
@@ -100,8 +110,14 @@ mod tests {
     fn first_bytes_are_classified() {
         let after = Duration::from_millis(1);
         let refused = Response::Failed(PathFault::Refused);
-        let greeting = Response::Answered { after, is_greeting: true };
-        let answer = Response::Answered { after, is_greeting: false };
+        let greeting = Response::Answered {
+            after,
+            is_greeting: true,
+        };
+        let answer = Response::Answered {
+            after,
+            is_greeting: false,
+        };
         let table = [
             ("SSH-2.0-OpenSSH_10.5\r\n", greeting),
             ("220-mail.corp ESMTP\r\n", greeting),
@@ -110,20 +126,33 @@ mod tests {
             ("421 4.7.0 too many connections\r\n", refused),
             ("554-no service\r\n", refused),
             ("* BYE busy\r\n", refused),
-            ("HTTP/1.1 503 Service Unavailable\r\n", Response::Failed(PathFault::ServerError)),
+            (
+                "HTTP/1.1 503 Service Unavailable\r\n",
+                Response::Failed(PathFault::ServerError),
+            ),
             ("HTTP/1.0 404 Not Found\r\n", answer),
             ("4217", answer),
             ("H", answer),
         ];
         for (bytes, expected) in table {
-            assert_eq!(Response::from_first_bytes(bytes.as_bytes(), after), expected, "{bytes}");
+            assert_eq!(
+                Response::from_first_bytes(bytes.as_bytes(), after),
+                expected,
+                "{bytes}"
+            );
         }
     }
 
     #[test]
     fn only_a_whole_identification_line_has_no_effect() {
         assert!(is_ssh_identification(b"SSH-2.0-x\r\n"));
-        for other in ["", "SSH-2.0-x", "SSH-2.0-x\r\nmore\n", "EHLO x\r\n", "SSH-KEY-ROTATE host\n"] {
+        for other in [
+            "",
+            "SSH-2.0-x",
+            "SSH-2.0-x\r\nmore\n",
+            "EHLO x\r\n",
+            "SSH-KEY-ROTATE host\n",
+        ] {
             assert!(!is_ssh_identification(other.as_bytes()), "{other}");
         }
     }

@@ -78,21 +78,34 @@ struct SlowRun {
 impl ResponseTimes {
     /// How long a first byte may take before it is overdue.
     pub(super) fn deadline(&self) -> Duration {
-        Duration::from_secs_f64(self.median.unwrap_or(0.0) * DEADLINE_FACTOR).max(MIN_RESPONSE_DEADLINE)
+        Duration::from_secs_f64(self.median.unwrap_or(0.0) * DEADLINE_FACTOR)
+            .max(MIN_RESPONSE_DEADLINE)
     }
 
     pub(super) fn record(&mut self, agent: AgentId, time: Duration, now: Instant) {
         let sample = time.as_secs_f64().max(MIN_MEDIAN);
         self.median = Some(step_toward(self.median.unwrap_or(sample), sample));
-        let fastest_peer = self.recent_peers(agent, now).map(|peer| peer.median).reduce(f64::min);
-        let is_slow =
-            fastest_peer.is_some_and(|peer| sample > (peer * SLOW_FACTOR).max(peer + MIN_SLOW_DELAY));
-        let first = MemberTimes { median: sample, slow_rate: 0.0, slow_run: None, sampled_at: now };
+        let fastest_peer = self
+            .recent_peers(agent, now)
+            .map(|peer| peer.median)
+            .reduce(f64::min);
+        let is_slow = fastest_peer
+            .is_some_and(|peer| sample > (peer * SLOW_FACTOR).max(peer + MIN_SLOW_DELAY));
+        let first = MemberTimes {
+            median: sample,
+            slow_rate: 0.0,
+            slow_run: None,
+            sampled_at: now,
+        };
         let member = self.members.entry(agent).or_insert(first);
         member.median = step_toward(member.median, sample);
         member.slow_rate += SLOW_RATE_WEIGHT * (f64::from(u8::from(is_slow)) - member.slow_rate);
         member.sampled_at = now;
-        let run = member.slow_run.unwrap_or(SlowRun { started: now, length: 0, fastest: time });
+        let run = member.slow_run.unwrap_or(SlowRun {
+            started: now,
+            length: 0,
+            fastest: time,
+        });
         member.slow_run = is_slow.then_some(SlowRun {
             length: run.length.saturating_add(1),
             fastest: run.fastest.min(time),
@@ -101,23 +114,38 @@ impl ResponseTimes {
     }
 
     /// Returns the members that have been slow while a peer was not.
-    pub(super) fn slow_members(&self, now: Instant) -> impl Iterator<Item = (AgentId, SlowEvidence)> {
-        self.members.iter().filter_map(move |(id, member)| Some((*id, self.slow_evidence(*id, member, now)?)))
+    pub(super) fn slow_members(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (AgentId, SlowEvidence)> {
+        self.members
+            .iter()
+            .filter_map(move |(id, member)| Some((*id, self.slow_evidence(*id, member, now)?)))
     }
 
     pub(super) fn remove_member(&mut self, agent: AgentId) {
         self.members.remove(&agent);
     }
 
-    fn slow_evidence(&self, agent: AgentId, member: &MemberTimes, now: Instant) -> Option<SlowEvidence> {
-        let run = member.slow_run.filter(|run| run.length >= MIN_SLOW_RESPONSES && member.is_recent(now))?;
+    fn slow_evidence(
+        &self,
+        agent: AgentId,
+        member: &MemberTimes,
+        now: Instant,
+    ) -> Option<SlowEvidence> {
+        let run = member
+            .slow_run
+            .filter(|run| run.length >= MIN_SLOW_RESPONSES && member.is_recent(now))?;
         let settled = run.started + MIN_SLOW_PERIOD;
         let is_witness = |peer: &&MemberTimes| {
             peer.sampled_at >= settled
                 && peer.slow_rate.powf(run.length.into()) < MAX_SLOW_RUN_PROBABILITY
                 && peer.median * SLOW_FACTOR < run.fastest.as_secs_f64()
         };
-        let peer = self.recent_peers(agent, now).find(is_witness).filter(|_| member.sampled_at >= settled)?;
+        let peer = self
+            .recent_peers(agent, now)
+            .find(is_witness)
+            .filter(|_| member.sampled_at >= settled)?;
         Some(SlowEvidence {
             responses: run.length,
             fastest: run.fastest,

@@ -30,7 +30,11 @@ pub fn delay_for_request(jitter: f64) -> Duration {
 /// session.
 pub fn time_for_age(now: Instant, opened: Instant, max_age: Duration, jitter: f64) -> Instant {
     let due = opened + max_age.mul_f64(1.0 - AGE_SPREAD * jitter);
-    if due < now { now + delay_for_request(jitter) } else { due }
+    if due < now {
+        now + delay_for_request(jitter)
+    } else {
+        due
+    }
 }
 
 #[cfg(test)]
@@ -52,7 +56,10 @@ mod tests {
             let delay = |jitter| (time_for_drain(now, deadline, jitter) - now).as_millis();
             assert_eq!([delay(0.0), delay(1.0)], [first, last]);
         }
-        assert_eq!(time_for_drain(now + DRAIN_HORIZON, now, 1.0), now + DRAIN_HORIZON);
+        assert_eq!(
+            time_for_drain(now + DRAIN_HORIZON, now, 1.0),
+            now + DRAIN_HORIZON
+        );
     }
 
     #[test]

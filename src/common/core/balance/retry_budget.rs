@@ -20,7 +20,10 @@ pub struct RetryBudget {
 
 impl RetryBudget {
     pub fn new(now: Instant) -> Self {
-        Self { balance: INITIAL_BALANCE, refilled_at: now }
+        Self {
+            balance: INITIAL_BALANCE,
+            refilled_at: now,
+        }
     }
 
     /// Credits the budget for a session's first attempt.
@@ -30,7 +33,10 @@ impl RetryBudget {
 
     /// Spends one retry. Returns `false` if the budget is exhausted.
     pub fn try_withdraw(&mut self, now: Instant) -> bool {
-        let floor = now.saturating_duration_since(self.refilled_at).as_secs_f64() * MIN_REFILL_PER_SECOND;
+        let floor = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64()
+            * MIN_REFILL_PER_SECOND;
         self.refilled_at = now;
         if self.balance < INITIAL_BALANCE {
             self.balance = (self.balance + floor).min(INITIAL_BALANCE);

@@ -26,21 +26,32 @@ struct MemberPass {
 impl Turns {
     /// Sets the members that compete for the next turn, with their effective weights. None stays more than
     /// `max_lag` of its own turns behind or ahead.
-    pub(super) fn set_shares(&mut self, shares: impl Iterator<Item = (AgentId, f64)>, max_lag: f64) {
+    pub(super) fn set_shares(
+        &mut self,
+        shares: impl Iterator<Item = (AgentId, f64)>,
+        max_lag: f64,
+    ) {
         let mut total = 0.0;
         for (agent, share) in shares {
             let stride = 1.0 / share;
-            let member = self.members.entry(agent).or_insert(MemberPass { pass: self.global_pass, stride });
+            let member = self.members.entry(agent).or_insert(MemberPass {
+                pass: self.global_pass,
+                stride,
+            });
             member.stride = stride;
-            member.pass =
-                member.pass.clamp(self.global_pass - max_lag * stride, self.global_pass + max_lag * stride);
+            member.pass = member.pass.clamp(
+                self.global_pass - max_lag * stride,
+                self.global_pass + max_lag * stride,
+            );
             total += share;
         }
         self.global_stride = if total > 0.0 { 1.0 / total } else { 0.0 };
     }
 
     pub(super) fn pass(&self, agent: AgentId) -> f64 {
-        self.members.get(&agent).map_or(self.global_pass, |member| member.pass)
+        self.members
+            .get(&agent)
+            .map_or(self.global_pass, |member| member.pass)
     }
 
     pub(super) fn take_turn(&mut self, agent: AgentId) {

@@ -98,8 +98,14 @@ impl<T> FairQueue<T> {
     pub fn enqueue(&mut self, flow: &mut FlowTag, payload: u64, value: T, now: Instant) -> Ticket {
         self.advance(now);
         let cost = wire_len(payload.min(self.quantum()));
-        flow.0 = flow.0.max(self.virtual_time.saturating_sub(self.quantum_cost())) + cost;
-        let ticket = Ticket { finish: flow.0, sequence: self.next_sequence };
+        flow.0 = flow
+            .0
+            .max(self.virtual_time.saturating_sub(self.quantum_cost()))
+            + cost;
+        let ticket = Ticket {
+            finish: flow.0,
+            sequence: self.next_sequence,
+        };
         self.next_sequence += 1;
         self.waiting.insert(ticket, WaitingRequest { cost, value });
         ticket
@@ -110,27 +116,33 @@ impl<T> FairQueue<T> {
         self.advance(now);
         let cost = self.next_cost()?;
         if self.rate.is_some() {
-            self.tokens = self.tokens.checked_sub(u128::from(cost) * NANOS_PER_SECOND)?;
+            self.tokens = self
+                .tokens
+                .checked_sub(u128::from(cost) * NANOS_PER_SECOND)?;
         }
         // The flow that was served last may not have returned yet.
         let flows = self.waiting.len() as u64 + 1;
         let (ticket, request) = self.waiting.pop_first()?;
         // Every grant advances the clock, so that a stream of new flows cannot starve the old ones.
-        self.virtual_time = (self.virtual_time + cost.div_ceil(flows)).max(ticket.finish - request.cost);
+        self.virtual_time =
+            (self.virtual_time + cost.div_ceil(flows)).max(ticket.finish - request.cost);
         self.usage.wire_bytes += cost;
         Some(request.value)
     }
 
     /// When [`Self::dequeue`] can grant the next request, or `None` if there is none.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let missing = (u128::from(self.next_cost()?) * NANOS_PER_SECOND).saturating_sub(self.tokens);
+        let missing =
+            (u128::from(self.next_cost()?) * NANOS_PER_SECOND).saturating_sub(self.tokens);
         let nanos = self.rate.map_or(0, |rate| missing.div_ceil(rate.into()));
         Some(self.updated_at + Duration::from_nanos(nanos as u64))
     }
 
     /// Returns the value of a request that is still waiting.
     pub fn waiting_mut(&mut self, ticket: Ticket) -> Option<&mut T> {
-        self.waiting.get_mut(&ticket).map(|request| &mut request.value)
+        self.waiting
+            .get_mut(&ticket)
+            .map(|request| &mut request.value)
     }
 
     /// Withdraws a request, unless it has been granted.
@@ -154,7 +166,9 @@ impl<T> FairQueue<T> {
 
     /// The quantum may have shrunk since the request was queued.
     fn next_cost(&self) -> Option<u64> {
-        self.waiting.first_key_value().map(|(_, request)| request.cost.min(self.quantum_cost()))
+        self.waiting
+            .first_key_value()
+            .map(|(_, request)| request.cost.min(self.quantum_cost()))
     }
 
     fn quantum_cost(&self) -> u64 {
@@ -162,6 +176,8 @@ impl<T> FairQueue<T> {
     }
 
     fn bytes_in(&self, period: Duration) -> u64 {
-        self.rate.map_or(u64::MAX, |rate| rate.saturating_mul(period.as_millis() as u64) / 1_000)
+        self.rate.map_or(u64::MAX, |rate| {
+            rate.saturating_mul(period.as_millis() as u64) / 1_000
+        })
     }
 }

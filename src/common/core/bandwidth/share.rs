@@ -42,12 +42,20 @@ impl Demand {
         let seconds = period.as_secs_f64().max(1e-3);
         let sessions = ((usage.waited.as_secs_f64() / seconds).round() as u32).min(MAX_WEIGHT);
         let used = (usage.wire_bytes as f64 / seconds) as u64;
-        Self { rate: if sessions > 0 { ceiling } else { used.min(ceiling) }, sessions }
+        Self {
+            rate: if sessions > 0 {
+                ceiling
+            } else {
+                used.min(ceiling)
+            },
+            sessions,
+        }
     }
 
     /// Whether the difference from `reported` matters for a limit of `limit` wire bytes per second.
     pub fn differs_from(self, reported: Self, limit: u64) -> bool {
-        self.weight() != reported.weight() || self.rate.abs_diff(reported.rate) > limit / REPORTING_STEPS
+        self.weight() != reported.weight()
+            || self.rate.abs_diff(reported.rate) > limit / REPORTING_STEPS
     }
 
     fn weight(self) -> u128 {
@@ -58,7 +66,10 @@ impl Demand {
 /// Returns the part of `limit` that an agent may use: its max-min fair share, weighted by waiting sessions,
 /// if it used as much as it could. Rates are in wire bytes per second.
 pub fn fair_share(limit: u64, own: Demand, others: impl IntoIterator<Item = Demand>) -> u64 {
-    let mut others: Vec<_> = others.into_iter().map(|one| (u128::from(one.rate), one.weight())).collect();
+    let mut others: Vec<_> = others
+        .into_iter()
+        .map(|one| (u128::from(one.rate), one.weight()))
+        .collect();
     others.sort_unstable_by(|(a, a_weight), (b, b_weight)| (a * b_weight).cmp(&(b * a_weight)));
     let mut remaining = u128::from(limit);
     let mut weights = own.weight() + others.iter().map(|(_, weight)| weight).sum::<u128>();

@@ -14,7 +14,10 @@ fn limits_are_parsed_and_normalized() {
         ("0.064Mb/s", "64kbit"),
         ("1.000001Gbit", "1.000001Gbit"),
         ("none", "none"),
-        ("inbound=1Gbit, outbound=20Mbit", "outbound=20Mbit,inbound=1Gbit"),
+        (
+            "inbound=1Gbit, outbound=20Mbit",
+            "outbound=20Mbit,inbound=1Gbit",
+        ),
         ("outbound=20Mbit,inbound=none", "outbound=20Mbit"),
         ("inbound=5Mbit", "inbound=5Mbit"),
     ] {
@@ -23,13 +26,23 @@ fn limits_are_parsed_and_normalized() {
         assert_eq!(normalized.parse(), Ok(limit));
     }
     let limit: BandwidthLimit = "outbound=8Mbit".parse().unwrap();
-    assert_eq!(TrafficDirection::ALL.map(|one| limit.bytes_per_second(one)), [Some(1_000_000), None]);
+    assert_eq!(
+        TrafficDirection::ALL.map(|one| limit.bytes_per_second(one)),
+        [Some(1_000_000), None]
+    );
 }
 
 #[test]
 fn ambiguous_limits_are_rejected() {
-    let rates = ["", "90", "90M", "10MB/s", "10MBps", "Mbit", "0Mbit", "-1Mbit", "1kbit", "2000Gbit"];
-    let directions = ["up=1Mbit", "inbound=1Mbit,inbound=2Mbit", "1Mbit,inbound=2Mbit", "inbound="];
+    let rates = [
+        "", "90", "90M", "10MB/s", "10MBps", "Mbit", "0Mbit", "-1Mbit", "1kbit", "2000Gbit",
+    ];
+    let directions = [
+        "up=1Mbit",
+        "inbound=1Mbit,inbound=2Mbit",
+        "1Mbit,inbound=2Mbit",
+        "inbound=",
+    ];
     for text in rates.into_iter().chain(directions) {
         assert!(text.parse::<BandwidthLimit>().is_err(), "{text}");
     }
@@ -50,11 +63,19 @@ impl Simulation {
         let now = Instant::now();
         let mut queue = FairQueue::new(now);
         queue.set_rate(Some(rate), now);
-        let mut flows: Vec<_> = chunks.iter().map(|chunk| (FlowTag::default(), *chunk)).collect();
+        let mut flows: Vec<_> = chunks
+            .iter()
+            .map(|chunk| (FlowTag::default(), *chunk))
+            .collect();
         for (index, (tag, chunk)) in flows.iter_mut().enumerate() {
             queue.enqueue(tag, *chunk, index, now);
         }
-        Self { queue, now, flows, sent: vec![0; chunks.len()] }
+        Self {
+            queue,
+            now,
+            flows,
+            sent: vec![0; chunks.len()],
+        }
     }
 
     /// Waits until `lateness` after the next grant is due, and returns the flow that gets it.
@@ -63,7 +84,10 @@ impl Simulation {
         if deadline > self.now {
             self.now = deadline + lateness;
         }
-        let index = self.queue.dequeue(self.now).expect("a request is granted at its deadline");
+        let index = self
+            .queue
+            .dequeue(self.now)
+            .expect("a request is granted at its deadline");
         let wire_bytes = self.queue.take_usage(self.now).wire_bytes;
         if let Some((tag, chunk)) = self.flows.get_mut(index) {
             self.sent[index] += wire_bytes;
@@ -186,12 +210,29 @@ fn rate_change_applies_to_waiting_requests() {
 fn shares_follow_waiting_sessions() {
     let second = Duration::from_secs(1);
     let demand = |wire_bytes, waiting| {
-        Demand::from_usage(QueueUsage { wire_bytes, waited: second * waiting }, second, 1_000)
+        Demand::from_usage(
+            QueueUsage {
+                wire_bytes,
+                waited: second * waiting,
+            },
+            second,
+            1_000,
+        )
     };
     assert_eq!(fair_share(1_000, demand(0, 0), []), 1_000);
-    assert_eq!(fair_share(1_000, demand(500, 1), [demand(100, 0), demand(0, 0)]), 900);
+    assert_eq!(
+        fair_share(1_000, demand(500, 1), [demand(100, 0), demand(0, 0)]),
+        900
+    );
     assert_eq!(fair_share(1_000, demand(500, 3), [demand(500, 1)]), 750);
-    assert_eq!(fair_share(1_000, demand(0, 0), [demand(1_000, 4)]), 200, "an idle agent can start at once");
-    let greedy = Demand { rate: u64::MAX, sessions: u32::MAX };
+    assert_eq!(
+        fair_share(1_000, demand(0, 0), [demand(1_000, 4)]),
+        200,
+        "an idle agent can start at once"
+    );
+    let greedy = Demand {
+        rate: u64::MAX,
+        sessions: u32::MAX,
+    };
     assert_eq!(fair_share(1_010, demand(0, 0), [greedy]), 10);
 }

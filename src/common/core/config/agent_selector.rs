@@ -92,13 +92,18 @@ impl AgentSelector {
         if self.names.is_empty() {
             return Some(0);
         }
-        self.names.iter().position(|listed| listed.matches(id, name))
+        self.names
+            .iter()
+            .position(|listed| listed.matches(id, name))
     }
 
     /// Whether an agent with these attributes matches this selector of `resource`, ignoring [`Self::names`].
     pub fn matches_attributes(&self, resource: &Name, attributes: &AgentAttributes) -> bool {
         self.labels.is_subset(&attributes.labels)
-            && self.quick_start.as_ref().is_none_or(|target| attributes.declares(resource, target))
+            && self
+                .quick_start
+                .as_ref()
+                .is_none_or(|target| attributes.declares(resource, target))
     }
 }
 
@@ -119,7 +124,9 @@ impl AgentAttributes {
 
     /// Whether the agent declares `resource` with this target.
     pub fn declares(&self, resource: &Name, target: &Target) -> bool {
-        self.quick_start.as_ref().is_some_and(|own| own.resource == *resource && own.target == *target)
+        self.quick_start
+            .as_ref()
+            .is_some_and(|own| own.resource == *resource && own.target == *target)
     }
 }
 
@@ -131,10 +138,16 @@ impl fmt::Display for AgentSelector {
         let parts = [
             (!names.is_empty()).then(|| names.join(", ")),
             (!labels.is_empty()).then(|| format!("labeled {}", labels.join(", "))),
-            self.quick_start.as_ref().map(|target| format!("quick start with {target}")),
+            self.quick_start
+                .as_ref()
+                .map(|target| format!("quick start with {target}")),
         ];
         let parts: Vec<_> = parts.into_iter().flatten().collect();
-        if parts.is_empty() { f.write_str("all") } else { f.write_str(&parts.join("; ")) }
+        if parts.is_empty() {
+            f.write_str("all")
+        } else {
+            f.write_str(&parts.join("; "))
+        }
     }
 }
 
@@ -189,8 +202,13 @@ mod tests {
         let id = AgentId::from_random(1);
         let db = "db".parse::<Name>().unwrap();
         let attributes = AgentAttributes {
-            labels: ["zone=dmz", "os=linux"].map(|label| label.parse().unwrap()).into(),
-            quick_start: Some(QuickStartDeclaration { resource: db.clone(), target: "a:1".parse().unwrap() }),
+            labels: ["zone=dmz", "os=linux"]
+                .map(|label| label.parse().unwrap())
+                .into(),
+            quick_start: Some(QuickStartDeclaration {
+                resource: db.clone(),
+                target: "a:1".parse().unwrap(),
+            }),
         };
         let selector = |agents: &str| {
             let text = format!("resources: {{db: {{target: 'other:9', agents: {agents}}}}}");
@@ -211,11 +229,21 @@ mod tests {
             ("{quick_start: 'a:1'}", Some(0)),
             ("{quick_start: 'a:2'}", None),
         ] {
-            assert_eq!(selector(agents).rank(&db, id, "one", &attributes), expected, "{agents}");
+            assert_eq!(
+                selector(agents).rank(&db, id, "one", &attributes),
+                expected,
+                "{agents}"
+            );
         }
         let web = "web".parse().unwrap();
-        assert_eq!(selector("{quick_start: 'a:1'}").rank(&web, id, "one", &attributes), None);
-        assert_eq!(selector("[agt-0000000002]").rank(&db, id, "agt-0000000002", &attributes), None);
+        assert_eq!(
+            selector("{quick_start: 'a:1'}").rank(&web, id, "one", &attributes),
+            None
+        );
+        assert_eq!(
+            selector("[agt-0000000002]").rank(&db, id, "agt-0000000002", &attributes),
+            None
+        );
     }
 
     #[test]
@@ -224,14 +252,23 @@ mod tests {
             ("agents: []", "db.agents: must not be empty"),
             ("agents: null", "db.agents: must not be empty"),
             ("agents: {names: []}", "db.agents.names: must not be empty"),
-            ("agents: {labels: {}}", "db.agents.labels: must not be empty"),
+            (
+                "agents: {labels: {}}",
+                "db.agents.labels: must not be empty",
+            ),
             ("agents: {labels: [dmz]}", "invalid label `dmz`"),
             ("agents: [A]", "db.agents.names[0]: invalid name"),
             ("fallback_targets: ['a:1']", "listed more than once"),
             ("resume_timeout: 2h", "db.resume_timeout: must be"),
             ("resume_timeout: 500ms", "db.resume_timeout: must be"),
-            ("max_session_age: 1h", "db.max_session_age: not supported for type tcp"),
-            ("mysql: {user: u, password: {secret: p}}, max_session_age: 0s", "db.max_session_age: must be"),
+            (
+                "max_session_age: 1h",
+                "db.max_session_age: not supported for type tcp",
+            ),
+            (
+                "mysql: {user: u, password: {secret: p}}, max_session_age: 0s",
+                "db.max_session_age: must be",
+            ),
         ] {
             let text = format!("resources: {{db: {{target: 'a:1', {settings}}}}}");
             let error = GroupConfig::parse("t", &text).unwrap_err().to_string();

@@ -71,7 +71,8 @@ impl FromStr for CheckPath {
     type Err = ApplicationCheckError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || PATH_PUNCTUATION.contains(&byte);
+        let is_allowed =
+            |byte: u8| byte.is_ascii_alphanumeric() || PATH_PUNCTUATION.contains(&byte);
         if !text.starts_with('/') || !text.bytes().all(is_allowed) {
             return Err(ApplicationCheckError::Path);
         }
@@ -90,7 +91,10 @@ impl StatusRange {
 
 impl Default for StatusRange {
     fn default() -> Self {
-        Self { first: 200, last: 399 }
+        Self {
+            first: 200,
+            last: 399,
+        }
     }
 }
 
@@ -100,7 +104,9 @@ impl FromStr for StatusRange {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         match (first.parse(), last.parse()) {
-            (Ok(first @ 200..=599), Ok(last @ 200..=599)) if first <= last => Ok(Self { first, last }),
+            (Ok(first @ 200..=599), Ok(last @ 200..=599)) if first <= last => {
+                Ok(Self { first, last })
+            }
             _ => Err(ApplicationCheckError::Status),
         }
     }
@@ -109,7 +115,11 @@ impl FromStr for StatusRange {
 impl fmt::Display for StatusRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { first, last } = self;
-        if first == last { write!(f, "{first}") } else { write!(f, "{first}-{last}") }
+        if first == last {
+            write!(f, "{first}")
+        } else {
+            write!(f, "{first}-{last}")
+        }
     }
 }
 
@@ -120,7 +130,9 @@ impl CheckBytes {
 
     /// Returns whether `response` contains these bytes.
     pub fn is_in(&self, response: &[u8]) -> bool {
-        response.windows(self.0.len()).any(|window| window == self.0)
+        response
+            .windows(self.0.len())
+            .any(|window| window == self.0)
     }
 }
 
@@ -177,16 +189,34 @@ mod tests {
     #[test]
     fn path_cannot_name_a_host_or_end_the_request_line() {
         assert!("/a/b%20c?d=e&f".parse::<CheckPath>().is_ok());
-        for invalid in ["", "healthz", "http://other/", "/a b", "/a\r\nHost: other", "/a#b", "/\\a"] {
-            assert_eq!(invalid.parse::<CheckPath>(), Err(ApplicationCheckError::Path), "{invalid}");
+        for invalid in [
+            "",
+            "healthz",
+            "http://other/",
+            "/a b",
+            "/a\r\nHost: other",
+            "/a#b",
+            "/\\a",
+        ] {
+            assert_eq!(
+                invalid.parse::<CheckPath>(),
+                Err(ApplicationCheckError::Path),
+                "{invalid}"
+            );
         }
-        assert_eq!("/".repeat(MAX_LEN + 1).parse::<CheckPath>(), Err(ApplicationCheckError::Length));
+        assert_eq!(
+            "/".repeat(MAX_LEN + 1).parse::<CheckPath>(),
+            Err(ApplicationCheckError::Length)
+        );
     }
 
     #[test]
     fn status_range_includes_both_ends() {
         let range: StatusRange = "204-301".parse().unwrap();
-        assert_eq!([203, 204, 301, 302].map(|status| range.contains(status)), [false, true, true, false]);
+        assert_eq!(
+            [203, 204, 301, 302].map(|status| range.contains(status)),
+            [false, true, true, false]
+        );
         for invalid in ["", "2xx", "101", "600", "299-200", "200-"] {
             assert!(invalid.parse::<StatusRange>().is_err(), "{invalid}");
         }
@@ -194,7 +224,10 @@ mod tests {
 
     #[test]
     fn escapes_are_decoded() {
-        assert_eq!(r"a\r\n\t\\\xff".parse::<CheckBytes>().unwrap().as_bytes(), b"a\r\n\t\\\xff");
+        assert_eq!(
+            r"a\r\n\t\\\xff".parse::<CheckBytes>().unwrap().as_bytes(),
+            b"a\r\n\t\\\xff"
+        );
         for invalid in ["", r"\", r"\q", r"\x1", r"\xzz", &"a".repeat(MAX_LEN + 1)] {
             assert!(invalid.parse::<CheckBytes>().is_err(), "{invalid}");
         }

@@ -61,8 +61,7 @@ impl GroupDocument {
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
         // Serializers write `null` for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
-            let message =
-                "the document is empty; to delete all resources, submit a document containing only {}";
+            let message = "the document is empty; to delete all resources, submit a document containing only {}";
             return Err(ConfigError::for_document(origin, message));
         }
         let mut listen = BTreeMap::new();
@@ -74,7 +73,12 @@ impl GroupDocument {
     /// collector and left out.
     pub fn read(section: SectionReader<'_>) -> Self {
         let mut listen = BTreeMap::new();
-        let config = super::read_section(section, DocumentSource::Stored, Some(&mut listen), &mut |_, _| {});
+        let config = super::read_section(
+            section,
+            DocumentSource::Stored,
+            Some(&mut listen),
+            &mut |_, _| {},
+        );
         Self { config, listen }
     }
 
@@ -85,15 +89,25 @@ impl GroupDocument {
         read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
     ) -> Self {
         let mut listen = BTreeMap::new();
-        let config =
-            super::read_section(section, DocumentSource::Operator, Some(&mut listen), read_extra_keys);
+        let config = super::read_section(
+            section,
+            DocumentSource::Operator,
+            Some(&mut listen),
+            read_extra_keys,
+        );
         Self { config, listen }
     }
 
     /// Serializes the document in the form that [`Self::parse`] reads.
     pub fn to_yaml(&self) -> String {
         let resources = self.config.resources.iter().map(|(name, resource)| {
-            (name, SerializedResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
+            (
+                name,
+                SerializedResource {
+                    resource,
+                    listen: self.listen.get(name).map(ToString::to_string),
+                },
+            )
         });
         let destinations = &self.config.destinations;
         let bandwidth = self.config.bandwidth;
@@ -114,7 +128,10 @@ impl ListenAddress {
     /// Converts an address on a gateway whose default listen host is `host`. If it is on that host, the result
     /// refers to each gateway's own default. An IPv4-mapped address becomes the IPv4 address.
     pub fn from_local(address: SocketAddr, host: IpAddr) -> Self {
-        Self { host: Some(address.ip().to_canonical()).filter(|ip| *ip != host), port: address.port() }
+        Self {
+            host: Some(address.ip().to_canonical()).filter(|ip| *ip != host),
+            port: address.port(),
+        }
     }
 }
 
@@ -127,10 +144,15 @@ impl FromStr for ListenAddress {
         if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
             return Ok(Self { host: None, port });
         }
-        let named = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
+        let named = text
+            .strip_prefix("localhost:")
+            .map(|port| format!("127.0.0.1:{port}"));
         let parsed: Result<SocketAddr, AddrParseError> = named.as_deref().unwrap_or(text).parse();
         let address = parsed.map_err(|_| ListenError(text.to_owned()))?;
-        Ok(Self { host: Some(address.ip()), port: address.port() })
+        Ok(Self {
+            host: Some(address.ip()),
+            port: address.port(),
+        })
     }
 }
 
@@ -156,17 +178,36 @@ mod tests {
         let text = "resources:\n  db: {target: 'db:5432', listen: 5432}\n  web: {target: 'web:80', listen: '10.0.0.7:8080'}\n  \
                     bare: {target: 'a:1'}\n";
         let document = GroupDocument::parse("t", text).unwrap();
-        let rendered: Vec<_> = document.listen.iter().map(|(name, at)| format!("{name} {at}")).collect();
+        let rendered: Vec<_> = document
+            .listen
+            .iter()
+            .map(|(name, at)| format!("{name} {at}"))
+            .collect();
         assert_eq!(rendered, ["db 5432", "web 10.0.0.7:8080"]);
-        assert_eq!(GroupDocument::parse("t", &document.to_yaml()).unwrap(), document);
-        assert_eq!(GroupConfig::parse("t", &document.config.to_yaml()).unwrap(), document.config);
+        assert_eq!(
+            GroupDocument::parse("t", &document.to_yaml()).unwrap(),
+            document
+        );
+        assert_eq!(
+            GroupConfig::parse("t", &document.config.to_yaml()).unwrap(),
+            document.config
+        );
         let error = GroupConfig::parse("t", text).unwrap_err().to_string();
-        assert!(error.contains("resources.db.listen: unknown key"), "{error}");
+        assert!(
+            error.contains("resources.db.listen: unknown key"),
+            "{error}"
+        );
         let error = GroupDocument::parse("t", "resources: {db: {target: 'db:1', listen: here}}")
             .unwrap_err()
             .to_string();
-        assert!(error.contains("resources.db.listen: invalid listen address `here`"), "{error}");
-        assert!("::1".parse::<ListenAddress>().is_err(), "an IPv6 address is not port 1");
+        assert!(
+            error.contains("resources.db.listen: invalid listen address `here`"),
+            "{error}"
+        );
+        assert!(
+            "::1".parse::<ListenAddress>().is_err(),
+            "an IPv6 address is not port 1"
+        );
     }
 
     #[test]
@@ -175,33 +216,56 @@ mod tests {
         let own = ListenAddress::from_local(SocketAddr::new(local, 5000), local);
         assert_eq!(own.with_default_host(remote), SocketAddr::new(remote, 5000));
         let fixed = ListenAddress::from_local(SocketAddr::new(remote, 5000), local);
-        assert_eq!(fixed.with_default_host(local), SocketAddr::new(remote, 5000));
+        assert_eq!(
+            fixed.with_default_host(local),
+            SocketAddr::new(remote, 5000)
+        );
     }
 
     #[test]
     fn empty_document_is_rejected() {
         for text in ["", "\n  \n", "# resources\n", "null", "---\n", "~"] {
-            let error = GroupDocument::parse("site.yaml", text).unwrap_err().to_string();
+            let error = GroupDocument::parse("site.yaml", text)
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("document is empty"), "{error}");
         }
-        assert_eq!(GroupDocument::parse("site.yaml", "{}"), Ok(GroupDocument::default()));
+        assert_eq!(
+            GroupDocument::parse("site.yaml", "{}"),
+            Ok(GroupDocument::default())
+        );
     }
 
     #[test]
     fn empty_allow_list_is_rejected_unless_already_stored() {
-        for text in ["destinations: {allow: []}", "destinations:\n  allow:\n  # - 10.0.0.0/8\n"] {
+        for text in [
+            "destinations: {allow: []}",
+            "destinations:\n  allow:\n  # - 10.0.0.0/8\n",
+        ] {
             let error = GroupDocument::parse("t", text).unwrap_err().to_string();
-            assert!(error.contains("destinations.allow: must not be empty"), "{error}");
+            assert!(
+                error.contains("destinations.allow: must not be empty"),
+                "{error}"
+            );
             let is_valid = |read: fn(SectionReader<'_>) -> GroupDocument| {
                 let problems = crate::settings::config_reader::ProblemCollector::default();
-                read(SectionReader::root(parse_yaml("t", text).unwrap(), &problems));
+                read(SectionReader::root(
+                    parse_yaml("t", text).unwrap(),
+                    &problems,
+                ));
                 problems.into_result("t", ()).is_ok()
             };
-            assert!(!is_valid(|section| GroupDocument::read_with(section, &mut |_, _| {})));
+            assert!(!is_valid(|section| GroupDocument::read_with(
+                section,
+                &mut |_, _| {}
+            )));
             assert!(is_valid(GroupDocument::read));
             assert_eq!(GroupConfig::parse("t", text), Ok(GroupConfig::default()));
         }
         let deny_only = GroupDocument::parse("t", "destinations: {deny: ['*']}").unwrap();
-        assert_eq!(GroupDocument::parse("t", &deny_only.to_yaml()), Ok(deny_only));
+        assert_eq!(
+            GroupDocument::parse("t", &deny_only.to_yaml()),
+            Ok(deny_only)
+        );
     }
 }

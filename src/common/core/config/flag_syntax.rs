@@ -9,7 +9,8 @@ use thiserror::Error;
 use super::{
     DatabaseUse, HealthCheckMode, HealthCheckModeError, HttpConfig, LoginConfig, LoginProtocol,
     spec::{
-        AuthSpec, HealthCheckSpec, HttpSpec, LoginSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec,
+        AuthSpec, HealthCheckSpec, HttpSpec, LoginSpec, OAuthSpec, SecretSpec, SpecError, TlsMode,
+        TlsSpec,
     },
 };
 
@@ -27,14 +28,20 @@ pub enum SettingsError {
     #[error("key `{0}` is set more than once")]
     Duplicate(String),
     #[error("invalid value `{value}` for `{key}`, expected {expected}")]
-    Value { key: String, value: String, expected: &'static str },
+    Value {
+        key: String,
+        value: String,
+        expected: &'static str,
+    },
     #[error("expected {0}=secret:NAME; secret values are never stored in the config")]
     Secret(String),
     #[error(transparent)]
     Spec(#[from] SpecError),
     #[error("{0}, or a check such as path=/healthz, expect=OK or writable")]
     HealthCheckMode(#[from] HealthCheckModeError),
-    #[error("expected an optional interval and then KEY=VALUE pairs, such as 5s,path=/healthz,status=200")]
+    #[error(
+        "expected an optional interval and then KEY=VALUE pairs, such as 5s,path=/healthz,status=200"
+    )]
     HealthCheckSyntax,
 }
 
@@ -42,8 +49,16 @@ impl LoginConfig {
     /// The keys that the flag of `protocol` accepts, separated by commas.
     pub fn flag_keys(protocol: LoginProtocol) -> String {
         let info = protocol.info();
-        let database = if info.database == DatabaseUse::Unsupported { "" } else { ", database" };
-        let implicit_tls = if info.implicit_tls_ports.is_empty() { "" } else { ", implicit_tls" };
+        let database = if info.database == DatabaseUse::Unsupported {
+            ""
+        } else {
+            ", database"
+        };
+        let implicit_tls = if info.implicit_tls_ports.is_empty() {
+            ""
+        } else {
+            ", implicit_tls"
+        };
         format!("user, password{database}, tls{implicit_tls}")
     }
 
@@ -77,7 +92,9 @@ impl LoginConfig {
                         ("prefer", TlsMode::Prefer),
                         ("require", TlsMode::Require),
                     ];
-                    spec.tls = Some(pair.parse_tls(&modes, "prefer, require, off, ca:SECRET or pin:SHA256")?);
+                    spec.tls = Some(
+                        pair.parse_tls(&modes, "prefer, require, off, ca:SECRET or pin:SHA256")?,
+                    );
                 }
                 "implicit_tls" => spec.implicit_tls = Some(pair.parse_bool()?),
                 _ => return Err(pair.unknown_key_error(&Self::flag_keys(protocol))),
@@ -91,8 +108,13 @@ impl LoginConfig {
 /// the comma is escaped or `next` is a known attribute.
 fn is_user_name_continuation(protocol: LoginProtocol, user: &str, next: &str) -> bool {
     let attributes = protocol.info().user_attributes;
-    let is_attribute = |pair: KeyValue<'_>| attributes.iter().any(|name| pair.key.eq_ignore_ascii_case(name));
-    !attributes.is_empty() && (user.ends_with('\\') || KeyValue::parse(next).is_ok_and(is_attribute))
+    let is_attribute = |pair: KeyValue<'_>| {
+        attributes
+            .iter()
+            .any(|name| pair.key.eq_ignore_ascii_case(name))
+    };
+    !attributes.is_empty()
+        && (user.ends_with('\\') || KeyValue::parse(next).is_ok_and(is_attribute))
 }
 
 impl FromStr for HttpConfig {
@@ -118,14 +140,18 @@ impl FromStr for HttpConfig {
                 "preserve_host" => spec.preserve_host = pair.parse_bool()?,
                 "client_certificate" => spec.client_certificate = Some(pair.parse_secret()?),
                 "user" => auth.basic.get_or_insert_default().user = pair.to_text(),
-                "password" => auth.basic.get_or_insert_default().password = Some(pair.parse_secret()?),
+                "password" => {
+                    auth.basic.get_or_insert_default().password = Some(pair.parse_secret()?)
+                }
                 "ntlm" => is_ntlm = pair.parse_bool()?,
                 "bearer" => auth.bearer.get_or_insert_default().token = Some(pair.parse_secret()?),
                 "header" => auth.header.get_or_insert_default().name = pair.to_text(),
                 "value" => auth.header.get_or_insert_default().value = Some(pair.parse_secret()?),
                 "token_url" => oauth_spec_mut(&mut auth).token_url = pair.to_text(),
                 "client_id" => oauth_spec_mut(&mut auth).client_id = pair.to_text(),
-                "client_secret" => oauth_spec_mut(&mut auth).client_secret = Some(pair.parse_secret()?),
+                "client_secret" => {
+                    oauth_spec_mut(&mut auth).client_secret = Some(pair.parse_secret()?)
+                }
                 "scope" => oauth_spec_mut(&mut auth).scopes.extend(pair.to_text()),
                 _ => return Err(pair.unknown_key_error(HTTP_KEYS)),
             }
@@ -145,7 +171,8 @@ impl FromStr for HealthCheckSpec {
     /// are valid depends on the resource's type, so they are validated with the resource.
     fn from_str(text: &str) -> Result<Self, SettingsError> {
         let mut segments = text.split(',').peekable();
-        let mut spec = match segments.next_if(|first| !first.contains('=') && *first != "writable") {
+        let mut spec = match segments.next_if(|first| !first.contains('=') && *first != "writable")
+        {
             Some(mode) => Self::from(mode.parse::<HealthCheckMode>()?),
             None => Self::default(),
         };
@@ -153,7 +180,10 @@ impl FromStr for HealthCheckSpec {
         for segment in segments {
             let pair = match segment.split_once('=') {
                 Some(_) => KeyValue::parse(segment)?,
-                None if segment == "writable" => KeyValue { key: segment, value: "on" },
+                None if segment == "writable" => KeyValue {
+                    key: segment,
+                    value: "on",
+                },
                 None => return Err(SettingsError::HealthCheckSyntax),
             };
             pair.reject_duplicate(&mut seen)?;
@@ -182,7 +212,10 @@ struct KeyValue<'a> {
 impl<'a> KeyValue<'a> {
     fn parse(text: &'a str) -> Result<Self, SettingsError> {
         let (key, value) = text.split_once('=').ok_or(SettingsError::Syntax)?;
-        Ok(Self { key: key.trim(), value })
+        Ok(Self {
+            key: key.trim(),
+            value,
+        })
     }
 
     fn reject_duplicate(&self, seen: &mut Vec<&'a str>) -> Result<(), SettingsError> {
@@ -198,9 +231,13 @@ impl<'a> KeyValue<'a> {
     }
 
     fn parse_secret(&self) -> Result<SecretSpec, SettingsError> {
-        let name =
-            self.value.strip_prefix("secret:").ok_or_else(|| SettingsError::Secret(self.key.to_owned()))?;
-        Ok(SecretSpec { secret: name.to_owned() })
+        let name = self
+            .value
+            .strip_prefix("secret:")
+            .ok_or_else(|| SettingsError::Secret(self.key.to_owned()))?;
+        Ok(SecretSpec {
+            secret: name.to_owned(),
+        })
     }
 
     fn parse_bool(&self) -> Result<bool, SettingsError> {
@@ -212,12 +249,22 @@ impl<'a> KeyValue<'a> {
     }
 
     /// Parses a `tls=` value: `ca:SECRET`, `pin:DIGEST`, or one of `modes` by its flag or YAML spelling.
-    fn parse_tls(&self, modes: &[(&str, TlsMode)], expected: &'static str) -> Result<TlsSpec, SettingsError> {
+    fn parse_tls(
+        &self,
+        modes: &[(&str, TlsMode)],
+        expected: &'static str,
+    ) -> Result<TlsSpec, SettingsError> {
         let spec = match self.value.split_once(':') {
-            Some(("ca", name)) => {
-                Some(TlsSpec { ca: Some(SecretSpec { secret: name.to_owned() }), ..TlsSpec::default() })
-            }
-            Some(("pin", digest)) => Some(TlsSpec { pin: Some(digest.to_owned()), ..TlsSpec::default() }),
+            Some(("ca", name)) => Some(TlsSpec {
+                ca: Some(SecretSpec {
+                    secret: name.to_owned(),
+                }),
+                ..TlsSpec::default()
+            }),
+            Some(("pin", digest)) => Some(TlsSpec {
+                pin: Some(digest.to_owned()),
+                ..TlsSpec::default()
+            }),
             _ => modes
                 .iter()
                 .find(|(word, mode)| [*word, mode.as_str()].contains(&self.value))
@@ -227,11 +274,18 @@ impl<'a> KeyValue<'a> {
     }
 
     fn invalid_value_error(&self, expected: &'static str) -> SettingsError {
-        SettingsError::Value { key: self.key.to_owned(), value: self.value.to_owned(), expected }
+        SettingsError::Value {
+            key: self.key.to_owned(),
+            value: self.value.to_owned(),
+            expected,
+        }
     }
 
     fn unknown_key_error(&self, expected: &str) -> SettingsError {
-        SettingsError::Key { key: self.key.to_owned(), expected: expected.to_owned() }
+        SettingsError::Key {
+            key: self.key.to_owned(),
+            expected: expected.to_owned(),
+        }
     }
 }
 
@@ -247,12 +301,25 @@ mod tests {
             ("default", json!({})),
             ("off", json!({ "disabled": true })),
             ("writable", json!({ "writable": true })),
-            ("5s,path=/?a=b,status=204", json!({ "interval": "5s", "path": "/?a=b", "status": "204" })),
-            (r"send=PING\n,expect=+PONG", json!({ "send": r"PING\n", "expect": "+PONG" })),
+            (
+                "5s,path=/?a=b,status=204",
+                json!({ "interval": "5s", "path": "/?a=b", "status": "204" }),
+            ),
+            (
+                r"send=PING\n,expect=+PONG",
+                json!({ "send": r"PING\n", "expect": "+PONG" }),
+            ),
         ] {
             assert_eq!(json!(text.parse::<HealthCheckSpec>().unwrap()), expected);
         }
-        for invalid in ["", "0s", "writeable", "path=/,5s", "path=/a,path=/b", "url=/"] {
+        for invalid in [
+            "",
+            "0s",
+            "writeable",
+            "path=/,5s",
+            "path=/a,path=/b",
+            "url=/",
+        ] {
             assert!(invalid.parse::<HealthCheckSpec>().is_err(), "{invalid}");
         }
     }
@@ -267,16 +334,28 @@ mod tests {
             (",tls=require", json!({ "mode": "require" })),
             (",tls=off", json!({ "mode": "disable" })),
             (",tls=disable", json!({ "mode": "disable" })),
-            (",tls=ca:corp-ca", json!({ "mode": "verify", "ca": { "secret": "corp-ca" } })),
-            (&format!(",tls=pin:{pin}"), json!({ "mode": "verify", "pin": pin })),
+            (
+                ",tls=ca:corp-ca",
+                json!({ "mode": "verify", "ca": { "secret": "corp-ca" } }),
+            ),
+            (
+                &format!(",tls=pin:{pin}"),
+                json!({ "mode": "verify", "pin": pin }),
+            ),
             (&colons, json!({ "mode": "verify", "pin": pin })),
         ] {
             let flag = format!("user=app,password=secret:orders-db,database=shop{flag}");
             let login = LoginConfig::parse_flag(LoginProtocol::Postgres, &flag).unwrap();
             let spec = LoginSpec::from(&login);
             let json = serde_json::to_value(&spec).unwrap();
-            assert_eq!((&json["user"], &json["database"]), (&json!("app"), &json!("shop")));
-            assert_eq!((&json["password"], &json["tls"]), (&json!({ "secret": "orders-db" }), &tls));
+            assert_eq!(
+                (&json["user"], &json["database"]),
+                (&json!("app"), &json!("shop"))
+            );
+            assert_eq!(
+                (&json["password"], &json["tls"]),
+                (&json!({ "secret": "orders-db" }), &tls)
+            );
             assert_eq!(spec.validate(LoginProtocol::Postgres), Ok(login));
         }
     }
@@ -289,12 +368,27 @@ mod tests {
         for (flag, expected) in [
             ("on", json!({})),
             ("tls=off", json!({ "tls": { "mode": "disable" } })),
-            ("tls=on,host=Shop.corp", json!({ "tls": { "mode": "verify" }, "host": "shop.corp" })),
+            (
+                "tls=on,host=Shop.corp",
+                json!({ "tls": { "mode": "verify" }, "host": "shop.corp" }),
+            ),
             ("preserve_host=on", json!({ "preserve_host": true })),
-            ("client_certificate=secret:erp", json!({ "client_certificate": secret })),
-            ("bearer=secret:erp", json!({ "auth": { "bearer": { "token": secret } } })),
-            ("user=app,password=secret:erp", json!({ "auth": { "basic": account } })),
-            ("user=app,password=secret:erp,ntlm=on", json!({ "auth": { "ntlm": account } })),
+            (
+                "client_certificate=secret:erp",
+                json!({ "client_certificate": secret }),
+            ),
+            (
+                "bearer=secret:erp",
+                json!({ "auth": { "bearer": { "token": secret } } }),
+            ),
+            (
+                "user=app,password=secret:erp",
+                json!({ "auth": { "basic": account } }),
+            ),
+            (
+                "user=app,password=secret:erp,ntlm=on",
+                json!({ "auth": { "ntlm": account } }),
+            ),
             (
                 "header=X-Key,value=secret:erp",
                 json!({ "auth": { "header": { "name": "x-key", "value": secret } } }),
@@ -315,32 +409,56 @@ mod tests {
     fn errors_name_the_key_but_never_a_secret_value() {
         let check = |error: SettingsError, part: &str| {
             let error = error.to_string();
-            assert!(error.contains(part) && !error.contains("hunter2"), "{part} in {error}");
+            assert!(
+                error.contains(part) && !error.contains("hunter2"),
+                "{part} in {error}"
+            );
         };
         for (flag, part) in [
             ("user=app,password=hunter2", "expected password=secret:NAME"),
             ("user=app", "password: required"),
             ("app:hunter2", "such as user=app"),
             ("user=,password=secret:a", "1 to 128 bytes"),
-            ("user=a,dc=b,password=secret:a", "expected one of: user, password, database, tls"),
-            ("user=a,password=secret:a,implicit_tls=on", "implicit_tls: not supported for type postgres"),
+            (
+                "user=a,dc=b,password=secret:a",
+                "expected one of: user, password, database, tls",
+            ),
+            (
+                "user=a,password=secret:a,implicit_tls=on",
+                "implicit_tls: not supported for type postgres",
+            ),
             ("user=a,password=secret:a,tls=yes", "expected prefer"),
         ] {
-            check(LoginConfig::parse_flag(LoginProtocol::Postgres, flag).unwrap_err(), part);
+            check(
+                LoginConfig::parse_flag(LoginProtocol::Postgres, flag).unwrap_err(),
+                part,
+            );
         }
         for (flag, part) in [
             ("bearer=hunter2", "never stored in the config"),
             ("client_certificate=hunter2", "never stored in the config"),
             ("user=app", "auth.basic.password: required"),
-            ("bearer=secret:a,user=app,password=secret:b", "exactly one of"),
+            (
+                "bearer=secret:a,user=app,password=secret:b",
+                "exactly one of",
+            ),
             ("header=Host,value=secret:a", "header name `Host`"),
-            ("token_url=https://login.corp/token,client_id=a", "client_secret: required"),
-            ("token_url=login.corp,client_id=a,client_secret=secret:b", "invalid token URL"),
+            (
+                "token_url=https://login.corp/token,client_id=a",
+                "client_secret: required",
+            ),
+            (
+                "token_url=login.corp,client_id=a,client_secret=secret:b",
+                "invalid token URL",
+            ),
             ("ntlm=on", "auth.ntlm.user: required"),
             ("bearer=secret:a,ntlm=on", "exactly one of"),
             ("ntlm=v1", "expected on or off"),
             ("scope=a", "token_url: required"),
-            ("bearer=secret:a,token_url=https://l/t,client_id=a,client_secret=secret:b", "exactly one of"),
+            (
+                "bearer=secret:a,token_url=https://l/t,client_id=a,client_secret=secret:b",
+                "exactly one of",
+            ),
             ("tls=ignore", "expected on, off"),
             ("host=a b", "invalid host `a b`"),
             ("color=red", "unknown key `color`"),

@@ -36,7 +36,9 @@ keywords! {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("expected `default`, `off`, or an interval in whole seconds from 1s to 1d, such as 30s or 5m")]
+#[error(
+    "expected `default`, `off`, or an interval in whole seconds from 1s to 1d, such as 30s or 5m"
+)]
 pub struct HealthCheckModeError;
 
 impl HealthCheckMode {
@@ -60,7 +62,9 @@ impl FromStr for HealthCheckMode {
         match text {
             "default" => Ok(Self::AgentDefault),
             "off" => Ok(Self::Off),
-            _ => parse_duration(text).and_then(Self::with_interval).ok_or(HealthCheckModeError),
+            _ => parse_duration(text)
+                .and_then(Self::with_interval)
+                .ok_or(HealthCheckModeError),
         }
     }
 }

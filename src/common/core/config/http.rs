@@ -11,8 +11,16 @@ use crate::{id::Name, net::destination::Target};
 /// Target ports on which TLS is enabled by default.
 const TLS_PORTS: [u16; 2] = [443, 8443];
 /// Headers that control routing, framing or the connection, and so cannot carry credentials.
-const RESERVED_HEADERS: [&str; 8] =
-    ["connection", "content-length", "cookie", "host", "te", "trailer", "transfer-encoding", "upgrade"];
+const RESERVED_HEADERS: [&str; 8] = [
+    "connection",
+    "content-length",
+    "cookie",
+    "host",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// How agents connect and authenticate to an HTTP application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -75,13 +83,20 @@ pub enum HttpCredentials {
 impl HttpConfig {
     /// Returns the TLS mode for `target`, applying the default for its port.
     pub fn tls_for(&self, target: &Target) -> HttpTls {
-        let default = if TLS_PORTS.contains(&target.port()) { HttpTls::On } else { HttpTls::Off };
+        let default = if TLS_PORTS.contains(&target.port()) {
+            HttpTls::On
+        } else {
+            HttpTls::Off
+        };
         self.tls.clone().unwrap_or(default)
     }
 
     /// Returns the secrets with which agents authenticate.
     pub fn secret_names(&self) -> impl Iterator<Item = &Name> {
-        let certificate = self.client_certificate.iter().map(|certificate| &certificate.secret);
+        let certificate = self
+            .client_certificate
+            .iter()
+            .map(|certificate| &certificate.secret);
         certificate.chain(self.credentials.iter().map(HttpCredentials::secret))
     }
 
@@ -102,7 +117,11 @@ impl HttpConfig {
         };
         // Many servers do not match their virtual host if the name has a final dot or the default port.
         let host = target.server_name();
-        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+        let host = if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host.to_owned()
+        };
         match &self.host {
             HostHeader::Named(name) => name.clone(),
             HostHeader::Target | HostHeader::Preserve if is_default_port => host,
@@ -114,8 +133,12 @@ impl HttpConfig {
 impl HttpCredentials {
     pub fn secret(&self) -> &Name {
         match self {
-            Self::Basic { password: secret, .. }
-            | Self::Ntlm { password: secret, .. }
+            Self::Basic {
+                password: secret, ..
+            }
+            | Self::Ntlm {
+                password: secret, ..
+            }
             | Self::Bearer(secret)
             | Self::Header { value: secret, .. } => &secret.secret,
             Self::OAuth(account) => &account.client_secret.secret,
@@ -134,7 +157,11 @@ pub(crate) enum HttpNameError {
 
 /// Validates and lowercases a host name with an optional port.
 pub(super) fn parse_host_name(text: &str) -> Result<String, HttpNameError> {
-    let as_target = if text.contains(':') { text.to_owned() } else { format!("{text}:80") };
+    let as_target = if text.contains(':') {
+        text.to_owned()
+    } else {
+        format!("{text}:80")
+    };
     match as_target.parse::<Target>() {
         Ok(_) => Ok(text.to_ascii_lowercase()),
         Err(_) => Err(HttpNameError::HostHeader(text.to_owned())),
@@ -145,9 +172,15 @@ pub(super) fn parse_host_name(text: &str) -> Result<String, HttpNameError> {
 pub(crate) fn parse_header_name(name: &str) -> Result<String, HttpNameError> {
     let lower = name.to_ascii_lowercase();
     let is_valid = (1..=64).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         && !RESERVED_HEADERS.contains(&lower.as_str());
-    if is_valid { Ok(lower) } else { Err(HttpNameError::Header(name.to_owned())) }
+    if is_valid {
+        Ok(lower)
+    } else {
+        Err(HttpNameError::Header(name.to_owned()))
+    }
 }
 
 #[cfg(test)]
@@ -161,10 +194,22 @@ mod tests {
             let target: Target = target.parse().unwrap();
             (http.tls_for(&target), http.authority_for(&target))
         };
-        assert_eq!(of("on", "erp.corp:443"), (HttpTls::On, "erp.corp".to_owned()));
-        assert_eq!(of("on", "erp.corp:8443"), (HttpTls::On, "erp.corp:8443".to_owned()));
-        assert_eq!(of("on", "10.0.0.5:80"), (HttpTls::Off, "10.0.0.5".to_owned()));
-        assert_eq!(of("tls=off", "[fd00::1]:443"), (HttpTls::Off, "[fd00::1]:443".to_owned()));
+        assert_eq!(
+            of("on", "erp.corp:443"),
+            (HttpTls::On, "erp.corp".to_owned())
+        );
+        assert_eq!(
+            of("on", "erp.corp:8443"),
+            (HttpTls::On, "erp.corp:8443".to_owned())
+        );
+        assert_eq!(
+            of("on", "10.0.0.5:80"),
+            (HttpTls::Off, "10.0.0.5".to_owned())
+        );
+        assert_eq!(
+            of("tls=off", "[fd00::1]:443"),
+            (HttpTls::Off, "[fd00::1]:443".to_owned())
+        );
         assert_eq!(of("host=shop.corp:81", "10.0.0.5:80").1, "shop.corp:81");
     }
 }

@@ -63,12 +63,20 @@ pub enum AccountNameError {
 
 impl AccountName {
     /// Parses a user name by the rules of `protocol`.
-    pub(super) fn parse_user(protocol: LoginProtocol, text: &str) -> Result<Self, AccountNameError> {
+    pub(super) fn parse_user(
+        protocol: LoginProtocol,
+        text: &str,
+    ) -> Result<Self, AccountNameError> {
         if protocol.info().user_attributes.is_empty() {
             return text.parse();
         }
-        let is_valid = (1..=MAX_ATTRIBUTE_LIST_LEN).contains(&text.len()) && !text.contains(char::is_control);
-        if is_valid { Ok(Self(text.to_owned())) } else { Err(AccountNameError::AttributeList) }
+        let is_valid =
+            (1..=MAX_ATTRIBUTE_LIST_LEN).contains(&text.len()) && !text.contains(char::is_control);
+        if is_valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(AccountNameError::AttributeList)
+        }
     }
 
     pub fn as_str(&self) -> &str {
@@ -80,9 +88,13 @@ impl FromStr for AccountName {
     type Err = AccountNameError;
 
     fn from_str(text: &str) -> Result<Self, AccountNameError> {
-        let is_valid =
-            (1..=MAX_NAME_LEN).contains(&text.len()) && !text.contains(|c: char| c == ',' || c.is_control());
-        if is_valid { Ok(Self(text.to_owned())) } else { Err(AccountNameError::Name) }
+        let is_valid = (1..=MAX_NAME_LEN).contains(&text.len())
+            && !text.contains(|c: char| c == ',' || c.is_control());
+        if is_valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(AccountNameError::Name)
+        }
     }
 }
 

@@ -35,7 +35,10 @@ const COMMON_NAME_PREFIX: &str = "cn=";
 /// follow any text and an `@`.
 pub fn resource_in_user(user: &str) -> Option<(GroupId, Name)> {
     let name = user.rsplit('@').next()?;
-    let (group, resource) = name.strip_prefix(COMMON_NAME_PREFIX).unwrap_or(name).split_once('.')?;
+    let (group, resource) = name
+        .strip_prefix(COMMON_NAME_PREFIX)
+        .unwrap_or(name)
+        .split_once('.')?;
     Some((group.parse().ok()?, resource.parse().ok()?))
 }
 
@@ -45,7 +48,11 @@ impl LoginProtocol {
     /// The gateway's certificate is valid on all of its ports, so TLS alone does not tell a client which resource it has
     /// reached. The name is at most 81 bytes long, which every client library accepts.
     pub fn user_for(self, group: GroupId, resource: &Name) -> String {
-        let prefix = if self.info().user_attributes.is_empty() { "" } else { COMMON_NAME_PREFIX };
+        let prefix = if self.info().user_attributes.is_empty() {
+            ""
+        } else {
+            COMMON_NAME_PREFIX
+        };
         format!("{prefix}{group}.{resource}")
     }
 
@@ -181,9 +188,19 @@ mod tests {
         for protocol in LoginProtocol::ALL {
             let user = protocol.user_for(named.0, &named.1);
             assert_eq!(resource_in_user(&user).as_ref(), Some(&named), "{user}");
-            assert_eq!(resource_in_user(&format!("scram.etl@{user}")).as_ref(), Some(&named), "{user}");
+            assert_eq!(
+                resource_in_user(&format!("scram.etl@{user}")).as_ref(),
+                Some(&named),
+                "{user}"
+            );
         }
-        for user in ["", "etl", "site.orders", "ann@corp.example", "cn=etl,dc=corp"] {
+        for user in [
+            "",
+            "etl",
+            "site.orders",
+            "ann@corp.example",
+            "cn=etl,dc=corp",
+        ] {
             assert_eq!(resource_in_user(user), None, "{user}");
         }
     }

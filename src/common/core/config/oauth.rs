@@ -42,21 +42,40 @@ impl FromStr for TokenUrl {
             _ => return Err(invalid()),
         };
         let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-        let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let authority = if has_port { authority.to_owned() } else { format!("{authority}:{port}") };
+        let has_port = authority
+            .rsplit_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let authority = if has_port {
+            authority.to_owned()
+        } else {
+            format!("{authority}:{port}")
+        };
         let is_path = |byte: u8| byte.is_ascii_graphic() && !b",#\"<>\\^`{|}".contains(&byte);
         if path.len() > 512 || !path.bytes().all(is_path) {
             return Err(invalid());
         }
-        Ok(Self { target: authority.parse().map_err(|_| invalid())?, is_tls, path: path.to_owned() })
+        Ok(Self {
+            target: authority.parse().map_err(|_| invalid())?,
+            is_tls,
+            path: path.to_owned(),
+        })
     }
 }
 
 impl fmt::Display for TokenUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, default_port) = if self.is_tls { ("https", ":443") } else { ("http", ":80") };
+        let (scheme, default_port) = if self.is_tls {
+            ("https", ":443")
+        } else {
+            ("http", ":80")
+        };
         let authority = self.target.to_string();
-        write!(f, "{scheme}://{}{}", authority.strip_suffix(default_port).unwrap_or(&authority), self.path)
+        write!(
+            f,
+            "{scheme}://{}{}",
+            authority.strip_suffix(default_port).unwrap_or(&authority),
+            self.path
+        )
     }
 }
 
@@ -74,7 +93,13 @@ mod tests {
         ] {
             assert_eq!(text.parse::<TokenUrl>().unwrap().to_string(), text);
         }
-        assert_eq!("https://login.corp".parse::<TokenUrl>().unwrap().to_string(), "https://login.corp/");
+        assert_eq!(
+            "https://login.corp"
+                .parse::<TokenUrl>()
+                .unwrap()
+                .to_string(),
+            "https://login.corp/"
+        );
         for invalid in [
             "login.corp/token",
             "ftp://a/b",

@@ -41,13 +41,22 @@ pub struct LoginTarget {
 impl LoginTarget {
     /// The database to use if the caller names none.
     pub fn default_database(&self) -> Option<&str> {
-        let user = (self.protocol.info().database == DatabaseUse::DefaultsToUser).then_some(&self.login.user);
-        self.login.database.as_ref().or(user).map(|name| name.as_str())
+        let user = (self.protocol.info().database == DatabaseUse::DefaultsToUser)
+            .then_some(&self.login.user);
+        self.login
+            .database
+            .as_ref()
+            .or(user)
+            .map(|name| name.as_str())
     }
 
     /// Whether agents start with a TLS handshake, instead of negotiating TLS within the protocol.
     pub fn uses_implicit_tls(&self) -> bool {
-        let is_implicit_tls_port = self.protocol.info().implicit_tls_ports.contains(&self.target.port());
+        let is_implicit_tls_port = self
+            .protocol
+            .info()
+            .implicit_tls_ports
+            .contains(&self.target.port());
         self.login.implicit_tls.unwrap_or(is_implicit_tls_port)
     }
 }
@@ -83,7 +92,10 @@ impl ResourceKind {
     pub fn with_target(&self, target: Target) -> Option<Self> {
         match self {
             Self::Tcp(_) => Some(Self::Tcp(target)),
-            Self::Login(server) => Some(Self::Login(Box::new(LoginTarget { target, ..(**server).clone() }))),
+            Self::Login(server) => Some(Self::Login(Box::new(LoginTarget {
+                target,
+                ..(**server).clone()
+            }))),
             Self::Http(_, http) => Some(Self::Http(target, http.clone())),
             Self::Folder(_) | Self::Commands(_) => None,
         }
@@ -115,7 +127,10 @@ impl ResourceType {
     /// Every type, in the order used in help and error messages.
     pub fn all() -> impl Iterator<Item = Self> {
         let logins = LoginProtocol::ALL.map(Self::Login);
-        [Self::Tcp].into_iter().chain(logins).chain([Self::Http, Self::Folder, Self::Commands])
+        [Self::Tcp]
+            .into_iter()
+            .chain(logins)
+            .chain([Self::Http, Self::Folder, Self::Commands])
     }
 
     pub const fn as_str(self) -> &'static str {
@@ -140,7 +155,11 @@ impl ResourceType {
     /// The load balancing policy of a resource that names none. Each agent's mount has its own cache, so requests to
     /// a folder stay with one agent.
     pub fn default_policy(self) -> Policy {
-        if self == Self::Folder { Policy::ActiveStandby } else { Policy::default() }
+        if self == Self::Folder {
+            Policy::ActiveStandby
+        } else {
+            Policy::default()
+        }
     }
 
     pub const fn has_target(self) -> bool {
@@ -161,10 +180,12 @@ impl FromStr for ResourceType {
     type Err = KeywordError;
 
     fn from_str(text: &str) -> Result<Self, KeywordError> {
-        Self::all().find(|kind| kind.as_str() == text).ok_or_else(|| KeywordError {
-            found: text.to_owned(),
-            expected: Self::all().map(Self::as_str).collect(),
-        })
+        Self::all()
+            .find(|kind| kind.as_str() == text)
+            .ok_or_else(|| KeywordError {
+                found: text.to_owned(),
+                expected: Self::all().map(Self::as_str).collect(),
+            })
     }
 }
 

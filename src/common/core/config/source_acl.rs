@@ -44,7 +44,11 @@ impl SourceAcl {
 
     /// Whether a caller may connect from this address. It may also need a token.
     pub fn allows(&self, from: IpAddr) -> bool {
-        self.networks().is_empty() || self.networks().iter().any(|network| network_contains(network, from))
+        self.networks().is_empty()
+            || self
+                .networks()
+                .iter()
+                .any(|network| network_contains(network, from))
     }
 
     fn networks(&self) -> &[IpNet] {
@@ -71,7 +75,11 @@ impl FromStr for SourceAcl {
                     .map(|word| parse_network(word.trim()))
                     .collect::<Option<_>>()
                     .ok_or(SourceAclError)?;
-                Ok(if with_token.is_some() { Self::TokenFrom(networks) } else { Self::Networks(networks) })
+                Ok(if with_token.is_some() {
+                    Self::TokenFrom(networks)
+                } else {
+                    Self::Networks(networks)
+                })
             }
         }
     }
@@ -105,7 +113,11 @@ pub fn parse_network(text: &str) -> Option<IpNet> {
 ///
 /// Call it to match, not to parse: all versions in a group must serialize a config identically.
 pub(crate) fn canonical_network(network: &IpNet) -> IpNet {
-    match (network.addr(), network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
+    match (
+        network.addr(),
+        network.addr().to_canonical(),
+        network.prefix_len().checked_sub(96),
+    ) {
         (IpAddr::V6(_), ipv4 @ IpAddr::V4(_), Some(length @ 1..)) => {
             IpNet::new(ipv4, length).unwrap_or(*network)
         }
@@ -125,16 +137,28 @@ mod tests {
     #[test]
     fn only_listed_networks_are_allowed() {
         let acl: SourceAcl = "10.1.0.0/16, 192.168.7.4,2001:db8::/32".parse().unwrap();
-        let networks = ["10.1.0.0/16", "192.168.7.4/32", "2001:db8::/32"].map(|net| net.parse().unwrap());
+        let networks =
+            ["10.1.0.0/16", "192.168.7.4/32", "2001:db8::/32"].map(|net| net.parse().unwrap());
         assert_eq!(acl, SourceAcl::Networks(networks.into()));
         let allows = |text: &str| acl.allows(text.parse().unwrap());
-        assert!(["10.1.255.1", "::ffff:10.1.0.9", "192.168.7.4", "2001:db8::1"].into_iter().all(allows));
+        assert!(
+            [
+                "10.1.255.1",
+                "::ffff:10.1.0.9",
+                "192.168.7.4",
+                "2001:db8::1"
+            ]
+            .into_iter()
+            .all(allows)
+        );
         assert!(!["10.2.0.1", "192.168.7.5", "::1"].into_iter().any(allows));
         for invalid in ["closed", "10.1.0.0/33", "10.1.0.0/16,", "db.corp"] {
             assert!(invalid.parse::<SourceAcl>().is_err(), "{invalid}");
         }
         let with_token: SourceAcl = "token,10.1.0.0/16".parse().unwrap();
-        assert!(with_token.allows([10, 1, 0, 1].into()) && !with_token.allows([127, 0, 0, 1].into()));
+        assert!(
+            with_token.allows([10, 1, 0, 1].into()) && !with_token.allows([127, 0, 0, 1].into())
+        );
     }
 
     #[test]
@@ -148,7 +172,11 @@ mod tests {
         ] {
             let acl: SourceAcl = network.parse().unwrap();
             for address in ["10.1.0.9", "::ffff:10.1.0.9"] {
-                assert_eq!(acl.allows(address.parse().unwrap()), is_allowed, "{network} {address}");
+                assert_eq!(
+                    acl.allows(address.parse().unwrap()),
+                    is_allowed,
+                    "{network} {address}"
+                );
             }
         }
     }

@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls,
-    LoginConfig, LoginProtocol, Policy, Resource, ResourceKind, ResourceType, SecretRef, SourceAcl,
-    TargetTls, WhenDown, keyword_enum::keywords,
+    AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials,
+    HttpTls, LoginConfig, LoginProtocol, Policy, Resource, ResourceKind, ResourceType, SecretRef,
+    SourceAcl, TargetTls, WhenDown, keyword_enum::keywords,
 };
 use crate::id::Name;
 
@@ -199,7 +199,9 @@ impl TryFrom<String> for Interval {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        crate::settings::config_reader::parse_duration(&text).map(Self).ok_or("invalid duration")
+        crate::settings::config_reader::parse_duration(&text)
+            .map(Self)
+            .ok_or("invalid duration")
     }
 }
 
@@ -226,15 +228,28 @@ impl ResourceSpec {
         let block = self.present_settings_blocks().next();
         let new_type = self.r#type.or(block).unwrap_or(old_type);
         let old = Self::from(current);
-        let access = if self.callers.is_some() || !self.allowed_networks.is_empty() { &self } else { &old };
-        let settings = if block.is_none() && new_type == old_type { &old } else { &self };
+        let access = if self.callers.is_some() || !self.allowed_networks.is_empty() {
+            &self
+        } else {
+            &old
+        };
+        let settings = if block.is_none() && new_type == old_type {
+            &old
+        } else {
+            &self
+        };
         let keeps_fallbacks =
             self.target.is_none() && self.fallback_targets.is_empty() && new_type.has_target();
         Self {
             r#type: Some(new_type),
-            fallback_targets: if keeps_fallbacks { &old } else { &self }.fallback_targets.clone(),
+            fallback_targets: if keeps_fallbacks { &old } else { &self }
+                .fallback_targets
+                .clone(),
             agents: self.agents.clone().or_else(|| old.agents.clone()),
-            resume_timeout: self.resume_timeout.clone().or_else(|| old.resume_timeout.clone()),
+            resume_timeout: self
+                .resume_timeout
+                .clone()
+                .or_else(|| old.resume_timeout.clone()),
             max_sessions: self.max_sessions.or(old.max_sessions),
             max_session_age: self
                 .max_session_age
@@ -243,9 +258,17 @@ impl ResourceSpec {
             bandwidth: self.bandwidth.clone().or_else(|| old.bandwidth.clone()),
             callers: access.callers,
             allowed_networks: access.allowed_networks.clone(),
-            target: self.target.clone().or_else(|| old.target.clone().filter(|_| new_type.has_target())),
-            policy: self.policy.or(old.policy.filter(|policy| *policy != old_type.default_policy())),
-            health_check: self.health_check.clone().or_else(|| old.health_check.clone()),
+            target: self
+                .target
+                .clone()
+                .or_else(|| old.target.clone().filter(|_| new_type.has_target())),
+            policy: self.policy.or(old
+                .policy
+                .filter(|policy| *policy != old_type.default_policy())),
+            health_check: self
+                .health_check
+                .clone()
+                .or_else(|| old.health_check.clone()),
             when_down: self.when_down.or(old.when_down),
             proxy_protocol: self.proxy_protocol.or(old.proxy_protocol),
             description: self.description.clone().or_else(|| old.description.clone()),
@@ -262,7 +285,11 @@ impl ResourceSpec {
             SourceAcl::Token | SourceAcl::TokenFrom(_) => CallerAccess::Token,
             SourceAcl::Networks(_) => CallerAccess::Networks,
         };
-        Self { callers: Some(access), allowed_networks: callers.cidr_ranges(), ..self }
+        Self {
+            callers: Some(access),
+            allowed_networks: callers.cidr_ranges(),
+            ..self
+        }
     }
 }
 
@@ -273,12 +300,20 @@ impl From<&Resource> for ResourceSpec {
         let mut spec = Self {
             r#type: Some(resource.resource_type()),
             target: resource.target().map(ToString::to_string),
-            fallback_targets: resource.fallback_targets.iter().map(ToString::to_string).collect(),
+            fallback_targets: resource
+                .fallback_targets
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             agents: (!resource.agents.is_all()).then(|| (&resource.agents).into()),
             policy: Some(resource.policy),
-            resume_timeout: resource.resume_timeout.map(|timeout| Interval(timeout).into()),
+            resume_timeout: resource
+                .resume_timeout
+                .map(|timeout| Interval(timeout).into()),
             max_sessions: resource.max_sessions.map(u32::from),
-            max_session_age: resource.max_session_age.map(crate::settings::config_reader::format_duration),
+            max_session_age: resource
+                .max_session_age
+                .map(crate::settings::config_reader::format_duration),
             bandwidth: resource.bandwidth.to_optional_string(),
             health_check: Some(HealthCheckSpec::from(resource)).filter(|check| !is_default(check)),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
@@ -297,7 +332,11 @@ impl From<&Resource> for ResourceSpec {
             ResourceKind::Folder(name) => spec.folder = Some(name.into()),
             ResourceKind::Commands(name) => spec.commands = Some(name.into()),
         }
-        if resource.callers.is_auto() { spec } else { spec.with_callers(&resource.callers) }
+        if resource.callers.is_auto() {
+            spec
+        } else {
+            spec.with_callers(&resource.callers)
+        }
     }
 }
 
@@ -315,8 +354,14 @@ impl From<HealthCheckMode> for HealthCheckSpec {
     fn from(mode: HealthCheckMode) -> Self {
         match mode {
             HealthCheckMode::AgentDefault => Self::default(),
-            HealthCheckMode::Off => Self { disabled: true, ..Self::default() },
-            HealthCheckMode::Interval(period) => Self { interval: Some(Interval(period)), ..Self::default() },
+            HealthCheckMode::Off => Self {
+                disabled: true,
+                ..Self::default()
+            },
+            HealthCheckMode::Interval(period) => Self {
+                interval: Some(Interval(period)),
+                ..Self::default()
+            },
         }
     }
 }
@@ -342,13 +387,17 @@ impl From<&Resource> for HealthCheckSpec {
 
 impl From<&Name> for NameSpec {
     fn from(name: &Name) -> Self {
-        Self { name: Some(name.to_string()) }
+        Self {
+            name: Some(name.to_string()),
+        }
     }
 }
 
 impl From<&SecretRef> for SecretSpec {
     fn from(reference: &SecretRef) -> Self {
-        Self { secret: reference.secret.to_string() }
+        Self {
+            secret: reference.secret.to_string(),
+        }
     }
 }
 
@@ -392,21 +441,35 @@ impl From<&HttpConfig> for HttpSpec {
 
 impl From<&HttpCredentials> for AuthSpec {
     fn from(credentials: &HttpCredentials) -> Self {
-        let secret = Some(SecretSpec { secret: credentials.secret().to_string() });
+        let secret = Some(SecretSpec {
+            secret: credentials.secret().to_string(),
+        });
         let mut spec = Self::default();
         match credentials {
             HttpCredentials::Basic { user, .. } => {
-                spec.basic = Some(PasswordSpec { user: Some(user.as_str().to_owned()), password: secret });
+                spec.basic = Some(PasswordSpec {
+                    user: Some(user.as_str().to_owned()),
+                    password: secret,
+                });
             }
             HttpCredentials::Ntlm { user, .. } => {
-                spec.ntlm = Some(PasswordSpec { user: Some(user.as_str().to_owned()), password: secret });
+                spec.ntlm = Some(PasswordSpec {
+                    user: Some(user.as_str().to_owned()),
+                    password: secret,
+                });
             }
             HttpCredentials::Bearer(_) => spec.bearer = Some(BearerSpec { token: secret }),
             HttpCredentials::Header { name, .. } => {
-                spec.header = Some(HeaderSpec { name: Some(name.clone()), value: secret });
+                spec.header = Some(HeaderSpec {
+                    name: Some(name.clone()),
+                    value: secret,
+                });
             }
             HttpCredentials::OAuth(oauth) => {
-                let scopes = oauth.scope.iter().flat_map(|scope| scope.as_str().split(' '));
+                let scopes = oauth
+                    .scope
+                    .iter()
+                    .flat_map(|scope| scope.as_str().split(' '));
                 spec.oauth = Some(OAuthSpec {
                     token_url: Some(oauth.token_url.to_string()),
                     client_id: Some(oauth.client_id.as_str().to_owned()),
@@ -421,17 +484,29 @@ impl From<&HttpCredentials> for AuthSpec {
 
 impl From<TlsMode> for TlsSpec {
     fn from(mode: TlsMode) -> Self {
-        Self { mode: Some(mode), ca: None, pin: None }
+        Self {
+            mode: Some(mode),
+            ca: None,
+            pin: None,
+        }
     }
 }
 
 impl TlsSpec {
     fn with_ca(secret: &Name) -> Self {
-        Self { ca: Some(SecretSpec { secret: secret.to_string() }), ..TlsMode::Verify.into() }
+        Self {
+            ca: Some(SecretSpec {
+                secret: secret.to_string(),
+            }),
+            ..TlsMode::Verify.into()
+        }
     }
 
     fn with_pin(digest: &[u8; 32]) -> Self {
-        Self { pin: Some(hex::encode(digest)), ..TlsMode::Verify.into() }
+        Self {
+            pin: Some(hex::encode(digest)),
+            ..TlsMode::Verify.into()
+        }
     }
 }
 

@@ -37,9 +37,15 @@ impl AgentInstance {
     /// even if the directory was restored. `last` guards against a clock that was set back.
     pub fn after(last: Option<Self>, now_ms: u64, random: u64) -> Self {
         let earliest_ms = last.as_ref().map_or(0, |last| last.boot_id >> RANDOM_BITS) + 1;
-        let boot_id = (now_ms.max(earliest_ms) << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS));
-        let history = last.into_iter().flat_map(|last| [last.boot_id].into_iter().chain(last.ancestors));
-        Self { boot_id: boot_id & MAX_BOOT_ID, ancestors: history.take(MAX_ANCESTORS).collect() }
+        let boot_id =
+            (now_ms.max(earliest_ms) << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS));
+        let history = last
+            .into_iter()
+            .flat_map(|last| [last.boot_id].into_iter().chain(last.ancestors));
+        Self {
+            boot_id: boot_id & MAX_BOOT_ID,
+            ancestors: history.take(MAX_ANCESTORS).collect(),
+        }
     }
 
     /// Returns whether `boot_id` is this process or one of its known ancestors.
@@ -49,8 +55,8 @@ impl AgentInstance {
 
     /// Like [`Self::descends_from`], but also true if `boot_id` is too old to be remembered.
     pub fn may_descend_from(&self, boot_id: u64) -> bool {
-        let is_forgotten =
-            self.ancestors.len() == MAX_ANCESTORS && self.ancestors.iter().all(|known| boot_id < *known);
+        let is_forgotten = self.ancestors.len() == MAX_ANCESTORS
+            && self.ancestors.iter().all(|known| boot_id < *known);
         self.descends_from(boot_id) || is_forgotten
     }
 }
@@ -58,7 +64,9 @@ impl AgentInstance {
 impl fmt::Display for AgentInstance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.boot_id)?;
-        self.ancestors.iter().try_for_each(|ancestor| write!(f, ",{ancestor}"))
+        self.ancestors
+            .iter()
+            .try_for_each(|ancestor| write!(f, ",{ancestor}"))
     }
 }
 
@@ -67,10 +75,16 @@ impl FromStr for AgentInstance {
 
     fn from_str(text: &str) -> Result<Self, InstanceParseError> {
         let mut ids = text.split(',').map(|id| {
-            id.parse::<u64>().ok().filter(|id| (1..=MAX_BOOT_ID).contains(id)).ok_or(InstanceParseError)
+            id.parse::<u64>()
+                .ok()
+                .filter(|id| (1..=MAX_BOOT_ID).contains(id))
+                .ok_or(InstanceParseError)
         });
         let boot_id = ids.next().ok_or(InstanceParseError)??;
-        Ok(Self { boot_id, ancestors: ids.take(MAX_ANCESTORS).collect::<Result<_, _>>()? })
+        Ok(Self {
+            boot_id,
+            ancestors: ids.take(MAX_ANCESTORS).collect::<Result<_, _>>()?,
+        })
     }
 }
 
@@ -91,7 +105,11 @@ mod tests {
         assert!(!first.may_descend_from(last.boot_id));
         assert_eq!(last.to_string().parse(), Ok(last));
         for text in ["", "0", "1,", "x", "18446744073709551615"] {
-            assert_eq!(text.parse::<AgentInstance>(), Err(InstanceParseError), "{text}");
+            assert_eq!(
+                text.parse::<AgentInstance>(),
+                Err(InstanceParseError),
+                "{text}"
+            );
         }
     }
 }

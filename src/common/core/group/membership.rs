@@ -60,7 +60,12 @@ impl VoterSet {
 
     /// Returns whether `agent`, at `position`, was restored from the time when it was the only voter. It elects
     /// itself, but its quorum is not the group's.
-    pub fn is_outdated_sole_voter(&self, agent: AgentId, position: (u64, u64), raft: &RaftReport) -> bool {
+    pub fn is_outdated_sole_voter(
+        &self,
+        agent: AgentId,
+        position: (u64, u64),
+        raft: &RaftReport,
+    ) -> bool {
         position <= self.position()
             && raft.voters.iter().eq([&agent])
             && self.voters.iter().any(|voter| *voter != agent)
@@ -69,7 +74,9 @@ impl VoterSet {
 
 /// Returns the members that vote.
 pub fn voters_of(members: &Members) -> BTreeSet<AgentId> {
-    let voters = members.iter().filter(|(_, member)| member.role == Some(MembershipRole::Voter));
+    let voters = members
+        .iter()
+        .filter(|(_, member)| member.role == Some(MembershipRole::Voter));
     voters.map(|(id, _)| *id).collect()
 }
 

@@ -55,15 +55,24 @@ impl PauseNotice {
 
     /// Returns whether `other` has this notice's latest pause, or has none if this has none.
     pub fn is_followed_by(&self, other: &Self) -> bool {
-        self.pauses.last().map_or(other.pauses.is_empty(), |latest| other.pauses.contains(latest))
+        self.pauses
+            .last()
+            .map_or(other.pauses.is_empty(), |latest| {
+                other.pauses.contains(latest)
+            })
     }
 
     /// Returns whether an honest agent could have written this much.
     pub fn is_within_limits(&self) -> bool {
-        let texts = self.pauses.iter().flat_map(|pause| [&pause.digest, &pause.nonce, &pause.agent]);
+        let texts = self
+            .pauses
+            .iter()
+            .flat_map(|pause| [&pause.digest, &pause.nonce, &pause.agent]);
         self.pauses.len() <= MAX_ADOPTED + MAX_OWN
             && self.keys.len() <= MAX_REMEMBERED
-            && texts.chain(&self.keys).all(|text| text.len() <= MAX_TEXT_BYTES)
+            && texts
+                .chain(&self.keys)
+                .all(|text| text.len() <= MAX_TEXT_BYTES)
     }
 }
 
@@ -82,11 +91,17 @@ impl PauseLedger {
     pub fn pause(&mut self, agent: &str, nonce: String, key: String) {
         if self.own_keys.len() == MAX_OWN {
             let oldest = self.own_keys.remove(0);
-            self.notice.pauses.retain(|pause| pause.digest != digest(&oldest));
+            self.notice
+                .pauses
+                .retain(|pause| pause.digest != digest(&oldest));
             remember(&mut self.notice.keys, oldest);
         }
         let agent = agent[..agent.floor_char_boundary(MAX_TEXT_BYTES)].to_owned();
-        self.notice.pauses.push(Pause { digest: digest(&key), nonce, agent });
+        self.notice.pauses.push(Pause {
+            digest: digest(&key),
+            nonce,
+            agent,
+        });
         self.own_keys.push(key);
     }
 
@@ -95,7 +110,10 @@ impl PauseLedger {
     pub fn resume(&mut self, derive_key: impl Fn(&str) -> Option<String>) {
         let own_keys = std::mem::take(&mut self.own_keys);
         let dismissed = std::mem::take(&mut self.dismissed);
-        for pause in dismissed.into_iter().chain(std::mem::take(&mut self.notice.pauses)) {
+        for pause in dismissed
+            .into_iter()
+            .chain(std::mem::take(&mut self.notice.pauses))
+        {
             let mut candidates = own_keys.iter().cloned().chain(derive_key(&pause.nonce));
             match candidates.find(|key| digest(key) == pause.digest) {
                 Some(key) => remember(&mut self.notice.keys, key),
@@ -106,17 +124,32 @@ impl PauseLedger {
 
     /// Learns from the notices that the group has. A pause that is missing there stays in force.
     pub fn merge<'a>(&mut self, notices: impl Iterator<Item = &'a PauseNotice> + Clone) {
-        let keys = notices.clone().flat_map(|notice| &notice.keys).chain(&self.notice.keys);
+        let keys = notices
+            .clone()
+            .flat_map(|notice| &notice.keys)
+            .chain(&self.notice.keys);
         let keys: BTreeMap<_, _> = keys.map(|key| (digest(key), key.clone())).collect();
-        for ended in self.notice.pauses.extract_if(.., |pause| keys.contains_key(&pause.digest)) {
+        for ended in self
+            .notice
+            .pauses
+            .extract_if(.., |pause| keys.contains_key(&pause.digest))
+        {
             remember(&mut self.notice.keys, keys[&ended.digest].clone());
         }
         self.own_keys.retain(|key| !keys.contains_key(&digest(key)));
-        self.dismissed.retain(|pause| !keys.contains_key(&pause.digest));
+        self.dismissed
+            .retain(|pause| !keys.contains_key(&pause.digest));
         for pause in notices.flat_map(|notice| &notice.pauses) {
-            let is_known =
-                self.notice.pauses.iter().chain(&self.dismissed).any(|known| known.digest == pause.digest);
-            if !is_known && !keys.contains_key(&pause.digest) && self.notice.pauses.len() < MAX_ADOPTED {
+            let is_known = self
+                .notice
+                .pauses
+                .iter()
+                .chain(&self.dismissed)
+                .any(|known| known.digest == pause.digest);
+            if !is_known
+                && !keys.contains_key(&pause.digest)
+                && self.notice.pauses.len() < MAX_ADOPTED
+            {
                 self.notice.pauses.push(pause.clone());
             }
         }
@@ -159,8 +192,10 @@ mod tests {
     fn pause_survives_a_lost_state_and_wrong_keys() {
         let mut second = follower_of(&paused("a"));
         let pause = second.current().unwrap().clone();
-        let forged =
-            PauseNotice { pauses: Vec::new(), keys: [pause.digest.clone(), pause.nonce.clone()].into() };
+        let forged = PauseNotice {
+            pauses: Vec::new(),
+            keys: [pause.digest.clone(), pause.nonce.clone()].into(),
+        };
         second.merge([&PauseNotice::default(), &forged].into_iter());
         assert_eq!(second.current(), Some(&pause));
     }
@@ -175,7 +210,11 @@ mod tests {
         learn(&mut first, &second);
         assert_eq!(first.current(), None);
         learn(&mut first, &offline);
-        assert_eq!(first.current(), None, "a member that returns does not pause the group again");
+        assert_eq!(
+            first.current(),
+            None,
+            "a member that returns does not pause the group again"
+        );
 
         first.pause("agent-1", "b".to_owned(), "random".to_owned());
         learn(&mut third, &first);
@@ -197,9 +236,15 @@ mod tests {
 
         for number in 0..2 * MAX_OWN {
             first.pause("agent-1", String::new(), number.to_string());
-            assert!(first.notice().is_within_limits() && !first.notice().is_followed_by(second.notice()));
+            assert!(
+                first.notice().is_within_limits()
+                    && !first.notice().is_followed_by(second.notice())
+            );
             learn(&mut second, &first);
-            assert!(first.notice().is_followed_by(second.notice()), "each pause is a new one");
+            assert!(
+                first.notice().is_followed_by(second.notice()),
+                "each pause is a new one"
+            );
         }
         first.resume(|_| None);
         learn(&mut second, &first);

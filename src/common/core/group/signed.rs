@@ -50,12 +50,20 @@ impl<T: Statement> Signed<T> {
         // Serialization fails only for map keys that are not strings.
         let json = serde_json::to_string(&statement).unwrap_or_default();
         let signature = key.sign(signing_input::<T>(&json).as_bytes());
-        Self(Arc::new(SignedParts { statement, json, signature }))
+        Self(Arc::new(SignedParts {
+            statement,
+            json,
+            signature,
+        }))
     }
 
     /// Returns whether a gateway has made this statement about `group`.
     pub fn is_valid(&self, group: GroupId, key: &(impl VerifyingKey + ?Sized)) -> bool {
-        self.group() == group && key.verify(signing_input::<T>(&self.0.json).as_bytes(), &self.0.signature)
+        self.group() == group
+            && key.verify(
+                signing_input::<T>(&self.0.json).as_bytes(),
+                &self.0.signature,
+            )
     }
 }
 
@@ -102,11 +110,19 @@ impl<T: Statement> FromStr for Signed<T> {
 
     fn from_str(text: &str) -> Result<Self, MalformedStatement> {
         let parse = || {
-            let (signature, json) = text.split_once(' ').filter(|_| text.len() <= MAX_SIGNED_BYTES)?;
+            let (signature, json) = text
+                .split_once(' ')
+                .filter(|_| text.len() <= MAX_SIGNED_BYTES)?;
             let statement = serde_json::from_str(json).ok()?;
-            Some(SignedParts { statement, json: json.to_owned(), signature: hex::decode(signature).ok()? })
+            Some(SignedParts {
+                statement,
+                json: json.to_owned(),
+                signature: hex::decode(signature).ok()?,
+            })
         };
-        parse().map(|parts| Self(Arc::new(parts))).ok_or(MalformedStatement(T::PURPOSE))
+        parse()
+            .map(|parts| Self(Arc::new(parts)))
+            .ok_or(MalformedStatement(T::PURPOSE))
     }
 }
 
@@ -118,6 +134,8 @@ impl<T> Serialize for Signed<T> {
 
 impl<'de, T: Statement> Deserialize<'de> for Signed<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(de::Error::custom)
     }
 }

@@ -129,7 +129,10 @@ impl SignedConfig {
     }
 
     pub fn version(&self) -> ConfigVersion {
-        self.head.as_ref().map(|head| head.version).unwrap_or_default()
+        self.head
+            .as_ref()
+            .map(|head| head.version)
+            .unwrap_or_default()
     }
 
     pub fn revision(&self) -> Revision {
@@ -157,26 +160,45 @@ impl SignedConfig {
 
     /// Returns the value of `key`, which is the unset one if there is no entry.
     pub fn setting(&self, key: &SettingKey) -> Setting {
-        self.entries.get(key).map_or_else(|| key.unset(), |entry| entry.setting.clone())
+        self.entries
+            .get(key)
+            .map_or_else(|| key.unset(), |entry| entry.setting.clone())
     }
 
     pub fn resources(&self) -> impl Iterator<Item = (&Name, &ResourceSetting)> {
-        self.entries().filter_map(|entry| entry.setting.as_resource())
+        self.entries()
+            .filter_map(|entry| entry.setting.as_resource())
     }
 
     pub fn resource(&self, name: &Name) -> Option<&ResourceSetting> {
-        Some(self.entries.get(&SettingKey::Resource(name.clone()))?.setting.as_resource()?.1)
+        Some(
+            self.entries
+                .get(&SettingKey::Resource(name.clone()))?
+                .setting
+                .as_resource()?
+                .1,
+        )
     }
 
     pub fn resource_type(&self, name: &Name) -> Option<ResourceType> {
-        self.resource(name).map(|known| known.resource.resource_type())
+        self.resource(name)
+            .map(|known| known.resource.resource_type())
     }
 
     /// Returns the address for new settings of a resource that name none. A change of type keeps only the host.
     pub fn kept_address(&self, name: &Name, resource: &Resource) -> ListenAddress {
-        let Some(known) = self.resource(name) else { return ListenAddress::default() };
+        let Some(known) = self.resource(name) else {
+            return ListenAddress::default();
+        };
         let is_same_type = known.resource.resource_type() == resource.resource_type();
-        if is_same_type { known.listen } else { ListenAddress { port: 0, ..known.listen } }
+        if is_same_type {
+            known.listen
+        } else {
+            ListenAddress {
+                port: 0,
+                ..known.listen
+            }
+        }
     }
 
     pub fn secrets(&self) -> impl Iterator<Item = (&Name, &Arc<StoredSecret>)> {
@@ -196,7 +218,8 @@ impl SignedConfig {
     /// Returns the destinations and the bandwidth limit, without any resources.
     pub fn group_settings(&self) -> GroupConfig {
         let mut document = GroupDocument::default();
-        self.setting(&SettingKey::Destinations).apply_to(&mut document);
+        self.setting(&SettingKey::Destinations)
+            .apply_to(&mut document);
         self.setting(&SettingKey::Bandwidth).apply_to(&mut document);
         document.config
     }
@@ -204,7 +227,8 @@ impl SignedConfig {
     /// Returns the part of the config that operators edit as a document.
     pub fn to_document(&self) -> GroupDocument {
         let mut document = GroupDocument::default();
-        self.entries().for_each(|entry| entry.setting.apply_to(&mut document));
+        self.entries()
+            .for_each(|entry| entry.setting.apply_to(&mut document));
         document
     }
 
@@ -215,37 +239,51 @@ impl SignedConfig {
 
     /// Returns the entries that differ from those of `older`.
     pub fn changes_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
-        self.entries.iter().filter(|(key, entry)| older.entry(key) != Some(entry)).map(|(_, entry)| entry)
+        self.entries
+            .iter()
+            .filter(|(key, entry)| older.entry(key) != Some(entry))
+            .map(|(_, entry)| entry)
     }
 
     /// Returns the entries of `older` that this config has deleted, and whose tombstones it has pruned.
     pub fn pruned_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
         let has_pruned = !self.horizon().is_unset();
         let candidates = older.entries.iter().take_while(move |_| has_pruned);
-        candidates.filter(|(key, _)| self.entry(key).is_none()).map(|(_, entry)| entry)
+        candidates
+            .filter(|(key, _)| self.entry(key).is_none())
+            .map(|(_, entry)| entry)
     }
 
     /// Returns the new values of the settings that have changed since `older`.
     pub fn changed_settings<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Setting> {
-        let deleted = self
-            .pruned_from(older)
-            .filter_map(|entry| Some(entry.setting.key().unset()).filter(|unset| *unset != entry.setting));
-        self.changes_from(older).map(|entry| entry.setting.clone()).chain(deleted)
+        let deleted = self.pruned_from(older).filter_map(|entry| {
+            Some(entry.setting.key().unset()).filter(|unset| *unset != entry.setting)
+        });
+        self.changes_from(older)
+            .map(|entry| entry.setting.clone())
+            .chain(deleted)
     }
 
     /// Describes how this config differs from `older`, one line for each old and new value.
     pub fn diff_from(&self, older: &Self) -> Vec<String> {
-        self.changed_settings(older).flat_map(|new| older.setting(&new.key()).diff(&new)).collect()
+        self.changed_settings(older)
+            .flat_map(|new| older.setting(&new.key()).diff(&new))
+            .collect()
     }
 
     /// Returns the resources that a merge with `other` would delete, or give another port or access rule.
     pub fn access_outdated_by<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Name> {
         self.entries.iter().filter_map(|(key, ours)| {
             let (name, known) = ours.setting.as_resource()?;
-            let is_outdated = other.entry(key).map_or(other.horizon().covers(ours), |theirs| {
-                theirs.stamp > ours.stamp
-                    && theirs.setting.as_resource().is_none_or(|(_, new)| !new.has_same_access(known))
-            });
+            let is_outdated = other
+                .entry(key)
+                .map_or(other.horizon().covers(ours), |theirs| {
+                    theirs.stamp > ours.stamp
+                        && theirs
+                            .setting
+                            .as_resource()
+                            .is_none_or(|(_, new)| !new.has_same_access(known))
+                });
             is_outdated.then_some(name)
         })
     }
@@ -253,7 +291,8 @@ impl SignedConfig {
     /// Returns whether the head alone shows that this config includes `version`. If it does not, only
     /// [`Self::includes`] can tell.
     pub fn follows(&self, version: ConfigVersion) -> bool {
-        version == ConfigVersion::default() || self.head.as_ref().is_some_and(|head| head.follows(version))
+        version == ConfigVersion::default()
+            || self.head.as_ref().is_some_and(|head| head.follows(version))
     }
 
     /// Returns whether this config is `other`, or a later one that was made with knowledge of all its changes.
@@ -272,9 +311,20 @@ impl SignedConfig {
 
     /// Returns the update for a holder of an included config at `revision`, or `None` for the empty config.
     pub fn update_since(&self, revision: Revision) -> Option<ConfigUpdate> {
-        let revision = if revision < self.pruned_revision() { 0 } else { revision };
-        let entries = self.entries().filter(|entry| entry.revision > revision).cloned().collect();
-        Some(ConfigUpdate { head: self.head.clone()?, entries })
+        let revision = if revision < self.pruned_revision() {
+            0
+        } else {
+            revision
+        };
+        let entries = self
+            .entries()
+            .filter(|entry| entry.revision > revision)
+            .cloned()
+            .collect();
+        Some(ConfigUpdate {
+            head: self.head.clone()?,
+            entries,
+        })
     }
 
     /// Returns the config that `update` leads to. The caller verifies the signature.
@@ -284,14 +334,28 @@ impl SignedConfig {
     /// Fails if the result is not the config that was signed, or does not include this one.
     pub fn with_update(&self, update: &ConfigUpdate) -> Result<Self, UpdateMismatch> {
         let apply = |mut entries: BTreeMap<_, _>| {
-            entries.extend(update.entries.iter().map(|entry| (entry.setting.key(), entry.clone())));
+            entries.extend(
+                update
+                    .entries
+                    .iter()
+                    .map(|entry| (entry.setting.key(), entry.clone())),
+            );
             update.head.horizon.prune(&mut entries);
             (digest(&entries) == update.head.digest).then_some(entries)
         };
         // This config may have entries whose deletion is forgotten. Only an update with all entries replaces those.
-        let entries = apply(self.entries.clone()).or_else(|| apply(BTreeMap::new())).ok_or(UpdateMismatch)?;
-        let updated = Self { head: Some(update.head.clone()), entries };
-        if updated.includes(self) { Ok(updated) } else { Err(UpdateMismatch) }
+        let entries = apply(self.entries.clone())
+            .or_else(|| apply(BTreeMap::new()))
+            .ok_or(UpdateMismatch)?;
+        let updated = Self {
+            head: Some(update.head.clone()),
+            entries,
+        };
+        if updated.includes(self) {
+            Ok(updated)
+        } else {
+            Err(UpdateMismatch)
+        }
     }
 
     /// Returns the next revision, or `None` if `settings` change nothing. Setting an entry that is in conflict
@@ -299,7 +363,11 @@ impl SignedConfig {
     pub fn edit(&self, settings: Vec<Setting>, input: RevisionInput<'_>) -> Option<Self> {
         let revision = self.revision() + 1;
         // A hybrid logical clock (Kulkarni et al., 2014): stamps increase even if the gateways' clocks disagree.
-        let latest_ms = self.entries().map(|entry| entry.stamp.at_ms).max().unwrap_or(0);
+        let latest_ms = self
+            .entries()
+            .map(|entry| entry.stamp.at_ms)
+            .max()
+            .unwrap_or(0);
         let mut merge = self.last_merge().cloned();
         let mut entries = self.entries.clone();
         for setting in settings {
@@ -315,15 +383,33 @@ impl SignedConfig {
                 true => previous.map_or(self.horizon().at_ms, |previous| previous.stamp.at_ms) + 1,
                 false => input.now_ms.max(latest_ms + 1),
             };
-            let entry = Entry::new(setting, Stamp { at_ms, id: input.id }, revision, previous);
+            let entry = Entry::new(
+                setting,
+                Stamp {
+                    at_ms,
+                    id: input.id,
+                },
+                revision,
+                previous,
+            );
             entries.insert(key, Arc::new(entry));
         }
         if entries == self.entries && merge.as_ref() == self.last_merge() {
             return None;
         }
-        let earlier = self.head.iter().flat_map(|head| [&head.version.id].into_iter().chain(&head.ancestors));
+        let earlier = self
+            .head
+            .iter()
+            .flat_map(|head| [&head.version.id].into_iter().chain(&head.ancestors));
         let ancestors = earlier.copied().take(MAX_ANCESTORS).collect();
-        Some(Self::sign(entries, revision, ancestors, merge, self.horizon(), input))
+        Some(Self::sign(
+            entries,
+            revision,
+            ancestors,
+            merge,
+            self.horizon(),
+            input,
+        ))
     }
 
     /// Returns a config that includes both, at a revision above both. Each entry comes from the side that changed
@@ -340,8 +426,11 @@ impl SignedConfig {
             let merged = match (self.entry(key), other.entry(key)) {
                 (Some(ours), Some(theirs)) if ours == theirs => entry.clone(),
                 (Some(ours), Some(theirs)) => {
-                    let (kept, discarded) =
-                        if ours.stamp > theirs.stamp { (ours, theirs) } else { (theirs, ours) };
+                    let (kept, discarded) = if ours.stamp > theirs.stamp {
+                        (ours, theirs)
+                    } else {
+                        (theirs, ours)
+                    };
                     let is_known = kept.knows(discarded.stamp) || horizon.covers(discarded);
                     if !is_known && kept.setting != discarded.setting {
                         conflicts.push(Conflict {
@@ -357,16 +446,34 @@ impl SignedConfig {
             };
             entries.insert(key.clone(), merged);
         }
-        let unresolved = self.last_merge().into_iter().flat_map(|merge| merge.conflicts.clone());
-        let mut keys: Vec<_> = conflicts.iter().map(|conflict| conflict.kept.key()).collect();
-        keys.extend(unresolved.filter(|key| conflicts.iter().all(|conflict| conflict.kept.key() != *key)));
+        let unresolved = self
+            .last_merge()
+            .into_iter()
+            .flat_map(|merge| merge.conflicts.clone());
+        let mut keys: Vec<_> = conflicts
+            .iter()
+            .map(|conflict| conflict.kept.key())
+            .collect();
+        keys.extend(
+            unresolved.filter(|key| conflicts.iter().all(|conflict| conflict.kept.key() != *key)),
+        );
         keys.truncate(MAX_CONFLICTS);
-        let merge = MergeRecord { revision, at_ms: input.now_ms, conflicts: keys };
-        (Self::sign(entries, revision, Vec::new(), Some(merge), horizon, input), conflicts)
+        let merge = MergeRecord {
+            revision,
+            at_ms: input.now_ms,
+            conflicts: keys,
+        };
+        (
+            Self::sign(entries, revision, Vec::new(), Some(merge), horizon, input),
+            conflicts,
+        )
     }
 
     fn horizon(&self) -> Horizon {
-        self.head.as_ref().map(|head| head.horizon).unwrap_or_default()
+        self.head
+            .as_ref()
+            .map(|head| head.horizon)
+            .unwrap_or_default()
     }
 
     fn sign(
@@ -381,7 +488,10 @@ impl SignedConfig {
         horizon.prune(&mut entries);
         let head = ConfigHead {
             group: input.group,
-            version: ConfigVersion { revision, id: input.id },
+            version: ConfigVersion {
+                revision,
+                id: input.id,
+            },
             author: input.author[..input.author.floor_char_boundary(MAX_AUTHOR_BYTES)].to_owned(),
             at_ms: input.now_ms,
             merge,
@@ -389,7 +499,10 @@ impl SignedConfig {
             horizon,
             digest: digest(&entries),
         };
-        Self { head: Some(Signed::new(head, input.key)), entries }
+        Self {
+            head: Some(Signed::new(head, input.key)),
+            entries,
+        }
     }
 }
 
@@ -398,16 +511,17 @@ impl ConfigHead {
         match self.version.revision.checked_sub(version.revision) {
             None => false,
             Some(0) => self.version.id == version.id,
-            Some(age) => {
-                usize::try_from(age - 1).is_ok_and(|index| self.ancestors.get(index) == Some(&version.id))
-            }
+            Some(age) => usize::try_from(age - 1)
+                .is_ok_and(|index| self.ancestors.get(index) == Some(&version.id)),
         }
     }
 }
 
 fn digest(entries: &BTreeMap<SettingKey, Arc<Entry>>) -> String {
     let mut hasher = Sha256::new();
-    entries.values().for_each(|entry| hasher.update(entry.digest()));
+    entries
+        .values()
+        .for_each(|entry| hasher.update(entry.digest()));
     hex::encode(hasher.finalize())
 }
 
@@ -421,7 +535,9 @@ impl Statement for ConfigHead {
 
 impl std::fmt::Debug for RevisionInput<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RevisionInput").field("author", &self.author).finish_non_exhaustive()
+        f.debug_struct("RevisionInput")
+            .field("author", &self.author)
+            .finish_non_exhaustive()
     }
 }
 
@@ -435,7 +551,9 @@ impl<'de> Deserialize<'de> for SignedConfig {
     /// Checks the entries against the digest in the head, but not the signature.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match Option::<ConfigUpdate>::deserialize(deserializer)? {
-            Some(update) => Self::default().with_update(&update).map_err(de::Error::custom),
+            Some(update) => Self::default()
+                .with_update(&update)
+                .map_err(de::Error::custom),
             None => Ok(Self::default()),
         }
     }

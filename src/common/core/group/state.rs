@@ -29,8 +29,8 @@ pub use declaration::{Declarations, QuickStartStatus};
 pub use feature_level::{FeatureLevel, FeatureLevelError};
 pub use folder_claims::{FolderClaim, FolderIdentity};
 pub use proposal::{
-    AppliedProposal, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult, RequestId,
-    RequestIdError,
+    AppliedProposal, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,
+    RequestId, RequestIdError,
 };
 
 /// Numbers the changes to a group's config. 0 before the first.
@@ -118,7 +118,9 @@ pub struct MemberRecord {
 }
 
 /// The administrative state of a member, which operators set.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum MemberAdminState {
@@ -132,7 +134,17 @@ pub enum MemberAdminState {
 
 /// The health of a member, or of a resource as one member sees it.
 #[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
 )]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "snake_case", const_into_str)]
@@ -187,7 +199,10 @@ impl GroupState {
     pub fn set_config(&mut self, config: Arc<SignedConfig>) {
         self.revision = config.revision();
         self.config = Arc::new(config.to_document().config);
-        self.secrets = config.secrets().map(|(name, secret)| (name.clone(), secret.clone())).collect();
+        self.secrets = config
+            .secrets()
+            .map(|(name, secret)| (name.clone(), secret.clone()))
+            .collect();
         for (id, member) in &mut self.members {
             member.settings = config.member_settings(*id);
         }
@@ -196,11 +211,18 @@ impl GroupState {
 
     /// Whether `resource` exists and its agent selector matches `agent`.
     pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
-        let Some(selector) = self.config.resources.get(resource).map(|known| &known.agents) else {
+        let Some(selector) = self
+            .config
+            .resources
+            .get(resource)
+            .map(|known| &known.agents)
+        else {
             return false;
         };
         let matches = |member: &MemberRecord| {
-            selector.rank(resource, agent, &member.name, &member.attributes).is_some()
+            selector
+                .rank(resource, agent, &member.name, &member.attributes)
+                .is_some()
         };
         selector.is_all() || self.members.get(&agent).is_some_and(matches)
     }
@@ -208,12 +230,17 @@ impl GroupState {
     /// Returns a digest of the IDs of the latest requests. Members that have applied the same log have the
     /// same digest, whichever version they run.
     pub fn request_digest(&self) -> u64 {
-        self.requests.iter().fold(0, |digest, (id, _)| digest.rotate_left(1) ^ (id.0 ^ (id.0 >> 64)) as u64)
+        self.requests.iter().fold(0, |digest, (id, _)| {
+            digest.rotate_left(1) ^ (id.0 ^ (id.0 >> 64)) as u64
+        })
     }
 
     /// The health of `resource` as seen from `member`.
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
-        let health = self.resource_health.get(&member).and_then(|resources| resources.get(resource));
+        let health = self
+            .resource_health
+            .get(&member)
+            .and_then(|resources| resources.get(resource));
         health.map_or(HealthState::Up, |health| health.status)
     }
 

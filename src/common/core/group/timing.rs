@@ -114,9 +114,22 @@ mod tests {
                 timing.adoption_timeout,
                 timing.reconnect_grace,
             ];
-            assert!(after_outage.iter().all(|wait| *wait > timing.max_redial_delay), "{timing:?}");
-            let after_break = [timing.grant_reconnect_grace, timing.sweep_wait_while_redialing];
-            assert!(after_break.iter().all(|wait| *wait > Duration::from_secs(4)), "{timing:?}");
+            assert!(
+                after_outage
+                    .iter()
+                    .all(|wait| *wait > timing.max_redial_delay),
+                "{timing:?}"
+            );
+            let after_break = [
+                timing.grant_reconnect_grace,
+                timing.sweep_wait_while_redialing,
+            ];
+            assert!(
+                after_break
+                    .iter()
+                    .all(|wait| *wait > Duration::from_secs(4)),
+                "{timing:?}"
+            );
         }
     }
 }

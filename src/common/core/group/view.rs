@@ -103,11 +103,13 @@ impl GroupView {
         self.state.config.resources.keys().all(|name| {
             let is_assigned = |id: AgentId| {
                 let member = self.state.members.get(&id);
-                member.is_some_and(|member| member.settings.admin_state == MemberAdminState::Enabled)
+                member
+                    .is_some_and(|member| member.settings.admin_state == MemberAdminState::Enabled)
                     && self.state.selects(id, name)
             };
             let is_down = |id: AgentId| self.state.resource_status(id, name) == HealthState::Down;
-            let can_take_over = |peer: &AgentId| is_assigned(*peer) && (!is_down(*peer) || is_down(self.me));
+            let can_take_over =
+                |peer: &AgentId| is_assigned(*peer) && (!is_down(*peer) || is_down(self.me));
             !is_assigned(self.me) || peers.iter().any(can_take_over)
         })
     }

@@ -35,7 +35,12 @@ impl Backoff {
 
     /// Creates a backoff whose delays have no lower bound.
     pub const fn new(base: Duration, cap: Duration) -> Self {
-        Self { min: Duration::ZERO, base, cap, attempt: 0 }
+        Self {
+            min: Duration::ZERO,
+            base,
+            cap,
+            attempt: 0,
+        }
     }
 
     /// Creates a backoff from [`Self::min`], [`Self::base`] and [`Self::cap`], in milliseconds.
@@ -63,19 +68,28 @@ impl Backoff {
     /// backoff. Otherwise the next delay is at most four times `base`, because sessions are waiting to
     /// resume.
     pub fn record_uptime(&mut self, uptime: Duration) {
-        self.attempt = if uptime >= STABLE_UPTIME { 0 } else { self.attempt.min(2) };
+        self.attempt = if uptime >= STABLE_UPTIME {
+            0
+        } else {
+            self.attempt.min(2)
+        };
     }
 
     /// Returns the longest delay after `earlier_attempts`, for a caller that counts them itself.
     pub fn ceiling(&self, earlier_attempts: u32) -> Duration {
-        self.base.saturating_mul(2_u32.saturating_pow(earlier_attempts)).min(self.cap)
+        self.base
+            .saturating_mul(2_u32.saturating_pow(earlier_attempts))
+            .min(self.cap)
     }
 }
 
 impl Default for Backoff {
     /// The backoff for dialing a gateway. Starts at 0.5 s.
     fn default() -> Self {
-        Self::new(Duration::from_millis(500), Timing::current().max_redial_delay)
+        Self::new(
+            Duration::from_millis(500),
+            Timing::current().max_redial_delay,
+        )
     }
 }
 
@@ -86,8 +100,15 @@ mod tests {
     #[test]
     fn delays_stay_below_a_doubling_ceiling() {
         let mut backoff = Backoff::default();
-        let waits: Vec<_> = (0..10).map(|_| backoff.next_delay(u64::MAX).as_millis()).collect();
-        assert_eq!(waits, [499, 999, 1999, 3999, 7999, 15999, 29999, 29999, 29999, 29999]);
+        let waits: Vec<_> = (0..10)
+            .map(|_| backoff.next_delay(u64::MAX).as_millis())
+            .collect();
+        assert_eq!(
+            waits,
+            [
+                499, 999, 1999, 3999, 7999, 15999, 29999, 29999, 29999, 29999
+            ]
+        );
         assert_eq!(backoff.next_delay(0), Duration::ZERO);
         let mut rejected = Backoff::REJECTED;
         assert_eq!(rejected.next_delay(0), Duration::from_secs(5));
@@ -100,7 +121,11 @@ mod tests {
         for _ in 0..5 {
             backoff.next_delay(0);
         }
-        assert_eq!(backoff.next_delay(u64::MAX).as_secs(), 15, "dials that fail wait longer and longer");
+        assert_eq!(
+            backoff.next_delay(u64::MAX).as_secs(),
+            15,
+            "dials that fail wait longer and longer"
+        );
         backoff.record_uptime(Duration::from_secs(14));
         assert_eq!(
             backoff.next_delay(u64::MAX).as_millis(),

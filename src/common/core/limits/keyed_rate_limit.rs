@@ -29,7 +29,11 @@ struct Bucket {
 impl<K: Ord> RateLimit<K> {
     /// Allows `burst` events at once, and one more per `interval`.
     pub const fn new(interval: Duration, burst: u32) -> Self {
-        Self { interval, burst, buckets: BTreeMap::new() }
+        Self {
+            interval,
+            burst,
+            buckets: BTreeMap::new(),
+        }
     }
 
     /// Allows `rate` events per second, in bursts of twice that.
@@ -58,7 +62,10 @@ impl<K: Ord> RateLimit<K> {
                 self.buckets.clear();
             }
         }
-        let bucket = self.buckets.entry(key).or_insert(Bucket { full_at: now, suppressed: 0 });
+        let bucket = self.buckets.entry(key).or_insert(Bucket {
+            full_at: now,
+            suppressed: 0,
+        });
         let full_at = bucket.full_at.max(now) + self.interval;
         if full_at > now + self.interval * self.burst {
             bucket.suppressed += 1;
@@ -98,7 +105,8 @@ mod tests {
     fn reports_suppressed_events_once() {
         let mut limit = RateLimit::new(Duration::from_secs(1), 1);
         let start = Instant::now();
-        let samples = [0, 0, 0, 1, 2].map(|seconds| limit.sample((), start + Duration::from_secs(seconds)));
+        let samples =
+            [0, 0, 0, 1, 2].map(|seconds| limit.sample((), start + Duration::from_secs(seconds)));
         assert_eq!(samples, [Some(0), None, None, Some(2), Some(0)]);
     }
 

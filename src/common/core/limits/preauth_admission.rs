@@ -63,7 +63,11 @@ impl<T> Admission<T> {
 
     /// Adds an entry. Returns its ID and, if the set was full, the value of the entry that was evicted for it.
     pub fn admit(&mut self, source: IpAddr, value: T) -> (EntryId, Option<T>) {
-        let victim = if self.entries.len() >= self.capacity { self.choose_victim() } else { None };
+        let victim = if self.entries.len() >= self.capacity {
+            self.choose_victim()
+        } else {
+            None
+        };
         let evicted = victim.and_then(|victim| self.remove(victim));
         let id = EntryId(self.next_id);
         let networks = enclosing_networks(source);
@@ -84,14 +88,21 @@ impl<T> Admission<T> {
         let mut parent = None;
         let mut victim = None;
         for level in 0..LEVELS {
-            let (_, _, oldest) = self.ranking.range((parent, Reverse(usize::MAX), EntryId(0))..).next()?;
+            let (_, _, oldest) = self
+                .ranking
+                .range((parent, Reverse(usize::MAX), EntryId(0))..)
+                .next()?;
             parent = Some(self.entries.get(oldest)?.0[level]);
             victim = Some(*oldest);
         }
         victim
     }
 
-    fn update_ranking(&mut self, networks: [IpNet; LEVELS], change: impl Fn(&mut BTreeSet<EntryId>) -> bool) {
+    fn update_ranking(
+        &mut self,
+        networks: [IpNet; LEVELS],
+        change: impl Fn(&mut BTreeSet<EntryId>) -> bool,
+    ) {
         let mut parent = None;
         for network in networks {
             let ids = self.by_network.entry(network).or_default();
@@ -111,7 +122,11 @@ impl<T> Admission<T> {
 
 fn enclosing_networks(address: IpAddr) -> [IpNet; LEVELS] {
     let address = address.to_canonical();
-    let prefixes = if address.is_ipv4() { IPV4_PREFIXES } else { IPV6_PREFIXES };
+    let prefixes = if address.is_ipv4() {
+        IPV4_PREFIXES
+    } else {
+        IPV6_PREFIXES
+    };
     prefixes.map(|length| IpNet::new_assert(address, length).trunc())
 }
 
@@ -136,22 +151,40 @@ mod tests {
     #[test]
     fn heavy_sources_evict_only_their_own_entries() {
         assert!(caller_survives_flood("192.0.2.200", |_| "192.0.2.1".into()));
-        assert!(caller_survives_flood("192.0.2.200", |n| format!("192.0.2.{}", n % 20)));
-        assert!(caller_survives_flood("192.0.2.200", |n| format!("10.0.{}.{}", n % 250, n / 250)));
+        assert!(caller_survives_flood("192.0.2.200", |n| format!(
+            "192.0.2.{}",
+            n % 20
+        )));
+        assert!(caller_survives_flood("192.0.2.200", |n| format!(
+            "10.0.{}.{}",
+            n % 250,
+            n / 250
+        )));
     }
 
     #[test]
     fn spreading_over_ipv6_networks_does_not_help() {
-        assert!(caller_survives_flood("2001:db8:0:1::1", |n| format!("2001:db8::{n:x}")));
-        assert!(caller_survives_flood("2001:db8:1::1", |n| format!("2001:db8:0:{n:x}::1")));
-        assert!(caller_survives_flood("192.0.2.1", |n| format!("2001:db8:{n:x}::1")));
+        assert!(caller_survives_flood("2001:db8:0:1::1", |n| format!(
+            "2001:db8::{n:x}"
+        )));
+        assert!(caller_survives_flood("2001:db8:1::1", |n| format!(
+            "2001:db8:0:{n:x}::1"
+        )));
+        assert!(caller_survives_flood("192.0.2.1", |n| format!(
+            "2001:db8:{n:x}::1"
+        )));
     }
 
     #[test]
     fn ipv4_mapped_addresses_count_as_ipv4() {
-        assert_eq!(client_source_address(ip("::ffff:192.0.2.1")), ip("192.0.2.1"));
+        assert_eq!(
+            client_source_address(ip("::ffff:192.0.2.1")),
+            ip("192.0.2.1")
+        );
         assert_eq!(client_source_address(ip("2001:db8::1:2")), ip("2001:db8::"));
-        assert!(caller_survives_flood("::ffff:192.0.2.200", |_| "::ffff:192.0.2.1".into()));
+        assert!(caller_survives_flood("::ffff:192.0.2.200", |_| {
+            "::ffff:192.0.2.1".into()
+        }));
     }
 
     #[test]

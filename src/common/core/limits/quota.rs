@@ -76,7 +76,11 @@ pub struct QuotaExceeded {
 impl Quotas {
     /// Returns this limit for `quota`, or else the one in `inherited`, or else the built-in one.
     pub fn limit(&self, quota: Quota, inherited: &Self) -> u64 {
-        self.0.get(&quota).or(inherited.0.get(&quota)).copied().unwrap_or(quota.default_limit())
+        self.0
+            .get(&quota)
+            .or(inherited.0.get(&quota))
+            .copied()
+            .unwrap_or(quota.default_limit())
     }
 }
 
@@ -90,7 +94,10 @@ impl FromStr for Quota {
     type Err = KeywordError;
 
     fn from_str(text: &str) -> Result<Self, KeywordError> {
-        let found = Self::ALL.iter().copied().find(|quota| quota.as_str() == text);
+        let found = Self::ALL
+            .iter()
+            .copied()
+            .find(|quota| quota.as_str() == text);
         found.ok_or_else(|| KeywordError {
             found: text.to_owned(),
             expected: Self::ALL.iter().map(|quota| quota.as_str()).collect(),

@@ -20,7 +20,11 @@ impl<K: Ord, V> WeakMap<K, V> {
             self.entries.retain(|_, value| value.strong_count() > 0);
             self.sweep_at = 2 * self.entries.len();
         }
-        let shared = self.entries.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(value));
+        let shared = self
+            .entries
+            .get(&key)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(value));
         self.entries.insert(key, Arc::downgrade(&shared));
         shared
     }
@@ -28,7 +32,10 @@ impl<K: Ord, V> WeakMap<K, V> {
 
 impl<K, V> Default for WeakMap<K, V> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), sweep_at: 0 }
+        Self {
+            entries: BTreeMap::new(),
+            sweep_at: 0,
+        }
     }
 }
 

@@ -60,7 +60,9 @@ impl DestinationError {
     fn for_target(text: &str) -> Self {
         let shown = crate::message_formatting::redact_address(text);
         let text = text.to_ascii_lowercase();
-        let has_udp_scheme = ["udp:", "udp4:", "udp6:"].iter().any(|scheme| text.starts_with(scheme));
+        let has_udp_scheme = ["udp:", "udp4:", "udp6:"]
+            .iter()
+            .any(|scheme| text.starts_with(scheme));
         if has_udp_scheme || text.ends_with("/udp") || text.ends_with(":udp") {
             Self::Udp(shown)
         } else if text.contains('\\') && !text.starts_with('\\') && !text.contains(":\\") {
@@ -114,13 +116,17 @@ impl Target {
         const DOCKER_BRIDGE: [u8; 4] = [172, 17, 0, 1];
         match self.host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
             Ok(ip) => ip.is_loopback() || ip.is_unspecified() || ip == IpAddr::from(DOCKER_BRIDGE),
-            Err(_) => NAMES.contains(&self.server_name()) || self.server_name().ends_with(".localhost"),
+            Err(_) => {
+                NAMES.contains(&self.server_name()) || self.server_name().ends_with(".localhost")
+            }
         }
     }
 
     /// Whether the host is an IPv6 address that patterns match as the IPv4 address inside it.
     pub(crate) fn embeds_ipv4(&self) -> bool {
-        self.host.parse::<IpAddr>().is_ok_and(|ip| embedded_ipv4::unwrap_ipv4(ip) != ip)
+        self.host
+            .parse::<IpAddr>()
+            .is_ok_and(|ip| embedded_ipv4::unwrap_ipv4(ip) != ip)
     }
 }
 
@@ -216,9 +222,8 @@ impl DestinationPattern {
     /// resolves to, and a network also matches IPv4 addresses embedded in IPv6.
     fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
         let matches_indirectly = || match &self.host {
-            HostPattern::Net(net) => {
-                embedded_ipv4::equivalent_addresses(ip).any(|form| canonical_network(net).contains(&form))
-            }
+            HostPattern::Net(net) => embedded_ipv4::equivalent_addresses(ip)
+                .any(|form| canonical_network(net).contains(&form)),
             HostPattern::Name(name) => names.resolves_to(name, ip),
             HostPattern::Any | HostPattern::Subdomains(_) => false,
         };
@@ -249,7 +254,10 @@ impl FromStr for DestinationPattern {
             HostPattern::Net(IpNet::from(embedded_ipv4::unwrap_ipv4(ip)))
         } else if let Some(net) = parse_network(&host) {
             HostPattern::Net(net.trunc())
-        } else if let Some(suffix) = host.strip_prefix("*.").filter(|suffix| is_host_name(suffix)) {
+        } else if let Some(suffix) = host
+            .strip_prefix("*.")
+            .filter(|suffix| is_host_name(suffix))
+        {
             HostPattern::Subdomains(suffix.to_owned())
         } else if is_host_name(&host) {
             HostPattern::Name(host)
@@ -268,7 +276,11 @@ impl fmt::Display for DestinationPattern {
             HostPattern::Name(name) => name.clone(),
             HostPattern::Subdomains(suffix) => format!("*.{suffix}"),
         };
-        let host = if host.contains(':') && self.ports != ALL_PORTS { format!("[{host}]") } else { host };
+        let host = if host.contains(':') && self.ports != ALL_PORTS {
+            format!("[{host}]")
+        } else {
+            host
+        };
         match self.ports {
             ALL_PORTS => f.write_str(&host),
             (low, high) if low == high => write!(f, "{host}:{low}"),
@@ -310,8 +322,7 @@ impl EgressRules {
         a list such as db.corp:5432,10.20.0.0/16, or to '*' for everything that this host can reach";
 
     /// What to write instead of an empty allow list.
-    pub const EMPTY_ALLOW_ADVICE: &str =
-        "to allow nothing, set `deny: ['*']`; to allow everything that is not denied, remove the key";
+    pub const EMPTY_ALLOW_ADVICE: &str = "to allow nothing, set `deny: ['*']`; to allow everything that is not denied, remove the key";
 
     /// Checks a connection against the group's rules. Call this for every resolved address, because an
     /// allowed name may resolve to a denied address.
@@ -340,9 +351,15 @@ impl EgressRules {
     ) -> Result<(), EgressDenial> {
         self.check_deny_list(target, address, names)?;
         if let Some(net) = metadata_endpoints::find_metadata_network(address)
-            && !self.allow.iter().any(|pattern| pattern.is_within(&net) && pattern.allows(target, address))
+            && !self
+                .allow
+                .iter()
+                .any(|pattern| pattern.is_within(&net) && pattern.allows(target, address))
         {
-            let pattern = DestinationPattern { host: HostPattern::Net(net), ports: ALL_PORTS };
+            let pattern = DestinationPattern {
+                host: HostPattern::Net(net),
+                ports: ALL_PORTS,
+            };
             return Err(EgressDenial::MetadataEndpoint(pattern));
         }
         self.check_allow_list(target, address)
@@ -355,11 +372,17 @@ impl EgressRules {
     #[must_use]
     pub fn for_peers(&self, peers: &[DestinationPattern], port: u16) -> Self {
         if !peers.is_empty() {
-            return Self { allow: peers.to_vec(), deny: Vec::new() };
+            return Self {
+                allow: peers.to_vec(),
+                deny: Vec::new(),
+            };
         }
         let mut rules = self.clone();
         if !rules.allow.is_empty() {
-            rules.allow.push(DestinationPattern { host: HostPattern::Any, ports: (port, port) });
+            rules.allow.push(DestinationPattern {
+                host: HostPattern::Any,
+                ports: (port, port),
+            });
         }
         rules
     }
@@ -379,7 +402,8 @@ impl EgressRules {
         const HTTPS: u16 = 443;
         let has_gateway_port = target.port() == HTTPS || configured_ports.contains(&target.port());
         let Some(address) = address else {
-            let matches = |pattern: &DestinationPattern| pattern.matches(target.host(), None, target.port());
+            let matches =
+                |pattern: &DestinationPattern| pattern.matches(target.host(), None, target.port());
             let is_listed = self.allow.is_empty() || self.allow.iter().any(matches);
             return !self.deny.iter().any(matches) && (has_gateway_port || is_listed);
         };
@@ -408,13 +432,21 @@ impl EgressRules {
         ip: IpAddr,
         names: &ResolvedNames,
     ) -> Result<(), EgressDenial> {
-        let hit = self.deny.iter().find(|pattern| pattern.denies(target, ip, names));
+        let hit = self
+            .deny
+            .iter()
+            .find(|pattern| pattern.denies(target, ip, names));
         hit.map_or(Ok(()), |pattern| Err(EgressDenial::Denied(pattern.clone())))
     }
 
     fn check_allow_list(&self, target: &Target, ip: IpAddr) -> Result<(), EgressDenial> {
-        let is_listed = self.allow.is_empty() || self.allow.iter().any(|pattern| pattern.allows(target, ip));
-        if is_listed { Ok(()) } else { Err(EgressDenial::NotListed) }
+        let is_listed =
+            self.allow.is_empty() || self.allow.iter().any(|pattern| pattern.allows(target, ip));
+        if is_listed {
+            Ok(())
+        } else {
+            Err(EgressDenial::NotListed)
+        }
     }
 }
 
@@ -422,7 +454,11 @@ impl EgressRules {
 /// which the `http` crate reports as no port.
 pub fn url_port(authority: &str, default: u16) -> Option<u16> {
     let after_host = authority.rsplit(['@', ']']).next()?;
-    after_host.split_once(':').map_or(Some(default), |(_, port)| port.parse().ok().filter(|port| *port > 0))
+    after_host
+        .split_once(':')
+        .map_or(Some(default), |(_, port)| {
+            port.parse().ok().filter(|port| *port > 0)
+        })
 }
 
 /// Removes the final dot of an absolute host name.
@@ -434,7 +470,8 @@ const ALL_PORTS: (u16, u16) = (1, u16::MAX);
 
 fn is_subdomain(host: &str, suffix: &str) -> bool {
     let host = host.to_ascii_lowercase();
-    host.strip_suffix(suffix).is_some_and(|front| front.len() > 1 && front.ends_with('.'))
+    host.strip_suffix(suffix)
+        .is_some_and(|front| front.len() > 1 && front.ends_with('.'))
 }
 
 fn is_host_name(text: &str) -> bool {
@@ -444,7 +481,9 @@ fn is_host_name(text: &str) -> bool {
             && label.len() <= 63
             && !label.starts_with('-')
             && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+            && label
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
     };
     text.len() <= 253
         && text.split('.').all(is_valid_label)
@@ -461,7 +500,9 @@ fn split_ports(text: &str) -> Option<(&str, (u16, u16))> {
         };
     }
     match text.matches(':').count() {
-        1 => text.split_once(':').and_then(|(host, ports)| Some((host, parse_ports(ports)?))),
+        1 => text
+            .split_once(':')
+            .and_then(|(host, ports)| Some((host, parse_ports(ports)?))),
         _ => Some((text, ALL_PORTS)),
     }
 }
@@ -481,22 +522,34 @@ mod tests {
 
     fn rules(allow: &[&str], deny: &[&str]) -> EgressRules {
         let parse = |list: &[&str]| list.iter().map(|text| text.parse().unwrap()).collect();
-        EgressRules { allow: parse(allow), deny: parse(deny) }
+        EgressRules {
+            allow: parse(allow),
+            deny: parse(deny),
+        }
     }
 
     fn group_allows(rules: &EgressRules, target: &str, address: &str) -> bool {
-        rules.check_group_policy(&target.parse().unwrap(), address.parse().unwrap()).is_ok()
+        rules
+            .check_group_policy(&target.parse().unwrap(), address.parse().unwrap())
+            .is_ok()
     }
 
     fn site_allows(rules: &EgressRules, target: &str, address: &str) -> bool {
         rules
-            .check_site_policy(&target.parse().unwrap(), address.parse().unwrap(), &ResolvedNames::default())
+            .check_site_policy(
+                &target.parse().unwrap(),
+                address.parse().unwrap(),
+                &ResolvedNames::default(),
+            )
             .is_ok()
     }
 
     #[test]
     fn learned_gateway_reaches_no_private_address_that_a_target_could_not() {
-        let rules = rules(&["db:5432", "10.9.0.0/16"], &["*.blocked.example", "8.8.4.0/24"]);
+        let rules = rules(
+            &["db:5432", "10.9.0.0/16"],
+            &["*.blocked.example", "8.8.4.0/24"],
+        );
         for (target, address, is_allowed) in [
             ("gw.example:443", "8.8.8.8", true),
             ("gw.example:8443", "8.8.8.8", true),
@@ -512,15 +565,25 @@ mod tests {
             ("gw.blocked.example:443", "proxied", false),
         ] {
             let names = ResolvedNames::default();
-            let found =
-                rules.allows_learned_gateway(&target.parse().unwrap(), address.parse().ok(), &[8443], &names);
+            let found = rules.allows_learned_gateway(
+                &target.parse().unwrap(),
+                address.parse().ok(),
+                &[8443],
+                &names,
+            );
             assert_eq!(found, is_allowed, "{target} at {address}");
         }
     }
 
     #[test]
     fn target_round_trips() {
-        for text in ["db.corp:5432", "10.0.0.7:80", "[fd00::1]:443", "localhost:1", "db.corp.:1"] {
+        for text in [
+            "db.corp:5432",
+            "10.0.0.7:80",
+            "[fd00::1]:443",
+            "localhost:1",
+            "db.corp.:1",
+        ] {
             assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
         }
         for text in [
@@ -544,26 +607,56 @@ mod tests {
     #[test]
     fn unsupported_kinds_of_target_are_explained() {
         for (explanation, texts) in [
-            ("UDP is not supported", &["udp://plc:161", "UDP:plc:161", "plc:161/udp", "[::1]:53/UDP"][..]),
-            ("instance names", &[r"db\SQLEXPRESS", r"db\erp:1433", r"tcp:db\erp,1433", r".\SQLEXPRESS"]),
-            ("expected HOST:PORT", &[r"\\files\share", r"C:\data", "udp-relay", "db,1433"]),
+            (
+                "UDP is not supported",
+                &[
+                    "udp://plc:161",
+                    "UDP:plc:161",
+                    "plc:161/udp",
+                    "[::1]:53/UDP",
+                ][..],
+            ),
+            (
+                "instance names",
+                &[
+                    r"db\SQLEXPRESS",
+                    r"db\erp:1433",
+                    r"tcp:db\erp,1433",
+                    r".\SQLEXPRESS",
+                ],
+            ),
+            (
+                "expected HOST:PORT",
+                &[r"\\files\share", r"C:\data", "udp-relay", "db,1433"],
+            ),
         ] {
             for text in texts {
                 let error = text.parse::<Target>().unwrap_err().to_string();
                 assert!(error.contains(explanation), "{text}: {error}");
             }
         }
-        assert!(matches!(Target::new(r"db\erp", 1433), Err(DestinationError::NamedInstance(_))));
+        assert!(matches!(
+            Target::new(r"db\erp", 1433),
+            Err(DestinationError::NamedInstance(_))
+        ));
         assert!(
-            !r"Server=db\erp;Password=hunter2".parse::<Target>().unwrap_err().to_string().contains("hunter2")
+            !r"Server=db\erp;Password=hunter2"
+                .parse::<Target>()
+                .unwrap_err()
+                .to_string()
+                .contains("hunter2")
         );
     }
 
     #[test]
     fn invalid_url_port_is_not_the_default_port() {
-        for (authority, port) in
-            [("a", 443), ("[::1]", 443), ("[::1]:1", 1), ("u:2@a", 443), ("a:8443", 8443)]
-        {
+        for (authority, port) in [
+            ("a", 443),
+            ("[::1]", 443),
+            ("[::1]:1", 1),
+            ("u:2@a", 443),
+            ("a:8443", 8443),
+        ] {
             assert_eq!(url_port(authority, 443), Some(port), "{authority}");
         }
         for authority in ["a:", "a:0", "a:84430", "a:8o", "[::1]:x"] {
@@ -584,9 +677,21 @@ mod tests {
             "fd00::/8",
             "[fd00::/8]:443",
         ] {
-            assert_eq!(text.parse::<DestinationPattern>().unwrap().to_string(), text);
+            assert_eq!(
+                text.parse::<DestinationPattern>().unwrap().to_string(),
+                text
+            );
         }
-        for text in ["", "a*b", "*.", "10.0.0.0/33", "010.0.0.0/8", "db:0", "db:9-3", "[::1"] {
+        for text in [
+            "",
+            "a*b",
+            "*.",
+            "10.0.0.0/33",
+            "010.0.0.0/8",
+            "db:0",
+            "db:9-3",
+            "[::1",
+        ] {
             assert!(text.parse::<DestinationPattern>().is_err(), "{text}");
         }
     }
@@ -594,11 +699,15 @@ mod tests {
     #[test]
     fn final_dot_never_evades_a_deny_rule_or_widens_an_allow_rule() {
         for name in ["db.corp", "*.corp"] {
-            for (pattern_dot, target_dot, is_allowed) in [("", ".", true), (".", ".", true), (".", "", false)]
+            for (pattern_dot, target_dot, is_allowed) in
+                [("", ".", true), (".", ".", true), (".", "", false)]
             {
                 let pattern = format!("{name}{pattern_dot}");
                 let target = format!("db.corp{target_dot}:80");
-                assert!(!site_allows(&rules(&[], &[&pattern]), &target, "10.0.0.1"), "{pattern} {target}");
+                assert!(
+                    !site_allows(&rules(&[], &[&pattern]), &target, "10.0.0.1"),
+                    "{pattern} {target}"
+                );
                 assert_eq!(
                     site_allows(&rules(&[&pattern], &[]), &target, "10.0.0.1"),
                     is_allowed,
@@ -621,7 +730,11 @@ mod tests {
         let rules = rules(&[], &["169.254.0.0/16"]);
         assert!(group_allows(&rules, "db.corp:80", "10.0.0.1"));
         assert!(!group_allows(&rules, "db.corp:80", "169.254.169.254"));
-        assert!(!group_allows(&rules, "db.corp:80", "::ffff:169.254.169.254"));
+        assert!(!group_allows(
+            &rules,
+            "db.corp:80",
+            "::ffff:169.254.169.254"
+        ));
     }
 
     #[test]
@@ -637,7 +750,12 @@ mod tests {
     fn ipv4_rules_match_addresses_embedded_in_ipv6() {
         let deny = rules(&[], &["10.1.0.0/16", "::ffff:10.2.0.1"]);
         let allow = rules(&["10.1.0.0/16"], &[]);
-        for address in ["10.1.0.1", "::ffff:10.1.0.1", "::10.1.0.1", "64:ff9b::10.1.0.1"] {
+        for address in [
+            "10.1.0.1",
+            "::ffff:10.1.0.1",
+            "::10.1.0.1",
+            "64:ff9b::10.1.0.1",
+        ] {
             assert!(!group_allows(&deny, "db.corp:80", address), "{address}");
             assert!(group_allows(&allow, "db.corp:80", address), "{address}");
         }
@@ -655,12 +773,32 @@ mod tests {
     #[test]
     fn ipv4_mapped_network_matches_ipv4_addresses() {
         let network = ["::ffff:10.1.0.0/112"];
-        for (address, is_inside) in [("10.1.0.1", true), ("::ffff:10.1.0.1", true), ("10.2.0.1", false)] {
-            assert_eq!(site_allows(&rules(&network, &[]), "db.corp:80", address), is_inside, "{address}");
-            assert_eq!(site_allows(&rules(&[], &network), "db.corp:80", address), !is_inside, "{address}");
+        for (address, is_inside) in [
+            ("10.1.0.1", true),
+            ("::ffff:10.1.0.1", true),
+            ("10.2.0.1", false),
+        ] {
+            assert_eq!(
+                site_allows(&rules(&network, &[]), "db.corp:80", address),
+                is_inside,
+                "{address}"
+            );
+            assert_eq!(
+                site_allows(&rules(&[], &network), "db.corp:80", address),
+                !is_inside,
+                "{address}"
+            );
         }
-        assert!(!site_allows(&rules(&["::ffff:128.0.0.0/97"], &[]), "db.corp:80", "169.254.169.254"));
-        assert!(site_allows(&rules(&[], &["::ffff:0:0/96"]), "db.corp:80", "10.1.0.1"));
+        assert!(!site_allows(
+            &rules(&["::ffff:128.0.0.0/97"], &[]),
+            "db.corp:80",
+            "169.254.169.254"
+        ));
+        assert!(site_allows(
+            &rules(&[], &["::ffff:0:0/96"]),
+            "db.corp:80",
+            "10.1.0.1"
+        ));
     }
 
     #[test]
@@ -677,7 +815,11 @@ mod tests {
         let denied = Err(EgressDenial::Denied("db.corp:5432".parse().unwrap()));
         assert_eq!(check("10.0.0.5:5432", "10.0.0.5"), denied);
         assert_eq!(check("alias.corp:5432", "10.0.0.5"), denied);
-        assert_eq!(check("db.corp:5432", "10.0.0.9"), denied, "by its name, whatever that stands for by now");
+        assert_eq!(
+            check("db.corp:5432", "10.0.0.9"),
+            denied,
+            "by its name, whatever that stands for by now"
+        );
         assert_eq!(check("10.0.0.5:80", "10.0.0.5"), Ok(()));
         assert_eq!(check("10.0.0.6:5432", "10.0.0.6"), Ok(()));
     }
@@ -696,13 +838,23 @@ mod tests {
             rules(&["169.254.1.0/24"], &[]),
         ] {
             assert!(!site_allows(&site, &target, METADATA_ADDRESS), "{site:?}");
-            assert!(!site_allows(&site, "metadata.corp:80", METADATA_ADDRESS), "{site:?}");
+            assert!(
+                !site_allows(&site, "metadata.corp:80", METADATA_ADDRESS),
+                "{site:?}"
+            );
         }
-        for site in [rules(&[METADATA_ADDRESS], &[]), rules(&["169.254.0.0/16:80"], &[])] {
+        for site in [
+            rules(&[METADATA_ADDRESS], &[]),
+            rules(&["169.254.0.0/16:80"], &[]),
+        ] {
             assert!(site_allows(&site, &target, METADATA_ADDRESS), "{site:?}");
         }
         assert!(
-            !site_allows(&rules(&[METADATA_ADDRESS], &["169.254.0.0/16"]), &target, METADATA_ADDRESS),
+            !site_allows(
+                &rules(&[METADATA_ADDRESS], &["169.254.0.0/16"]),
+                &target,
+                METADATA_ADDRESS
+            ),
             "a deny still wins"
         );
         assert!(
@@ -715,7 +867,10 @@ mod tests {
     fn peers_use_their_own_list_or_the_egress_policy() {
         const PORT: u16 = 7400;
         let check = |site: &EgressRules, peers: &[&str], member: &str| {
-            let peers = peers.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
+            let peers = peers
+                .iter()
+                .map(|text| text.parse().unwrap())
+                .collect::<Vec<_>>();
             let target: Target = member.parse().unwrap();
             let address = target.host().parse().unwrap();
             site.for_peers(&peers, PORT)

@@ -70,11 +70,13 @@ impl Domain {
     ) -> String {
         let label = match resource_type {
             ResourceType::Tcp => {
-                format!("tcp{NAME_SEPARATOR}{}", generated_label(id, resource, MAX_TCP_SLUG_LEN))
+                format!(
+                    "tcp{NAME_SEPARATOR}{}",
+                    generated_label(id, resource, MAX_TCP_SLUG_LEN)
+                )
             }
-            _ => {
-                readable_label(group, resource).unwrap_or_else(|| generated_label(id, resource, MAX_SLUG_LEN))
-            }
+            _ => readable_label(group, resource)
+                .unwrap_or_else(|| generated_label(id, resource, MAX_SLUG_LEN)),
         };
         format!("{label}.{}", self.0)
     }
@@ -83,11 +85,17 @@ impl Domain {
     pub fn parse_host(&self, host: &str) -> Option<HostLabel> {
         let label = self.strip_domain(host)?;
         if let Some((_, id)) = label.rsplit_once(ID_SEPARATOR) {
-            return format!("{}-{id}", GroupId::PREFIX).parse().ok().map(HostLabel::Generated);
+            return format!("{}-{id}", GroupId::PREFIX)
+                .parse()
+                .ok()
+                .map(HostLabel::Generated);
         }
         let (resource, owners) = label.split_once(NAME_SEPARATOR)?;
         let group = owners.rsplit(NAME_SEPARATOR).collect::<Vec<_>>().join("/");
-        Some(HostLabel::Readable { group, resource: resource.parse().ok()? })
+        Some(HostLabel::Readable {
+            group,
+            resource: resource.parse().ok()?,
+        })
     }
 
     /// Returns whether `host` is in the part of the domain that is reserved for resources, even if no
@@ -101,13 +109,17 @@ impl Domain {
     pub fn strip_domain<'a>(&self, host: &'a str) -> Option<&'a str> {
         let at = host.len().checked_sub(self.0.len() + 1)?;
         let (prefix, domain) = host.split_at_checked(at)?;
-        let is_below = domain.strip_prefix('.').is_some_and(|domain| domain.eq_ignore_ascii_case(&self.0));
+        let is_below = domain
+            .strip_prefix('.')
+            .is_some_and(|domain| domain.eq_ignore_ascii_case(&self.0));
         (is_below && !prefix.is_empty()).then_some(prefix)
     }
 }
 
 fn readable_label(group: &str, resource: &Name) -> Option<String> {
-    let names: Vec<_> = std::iter::once(resource.as_str()).chain(group.rsplit('/')).collect();
+    let names: Vec<_> = std::iter::once(resource.as_str())
+        .chain(group.rsplit('/'))
+        .collect();
     let is_plain = |name: &&str| !name.contains(['.', '_']) && !name.split('-').any(str::is_empty);
     let label = names.join(NAME_SEPARATOR);
     // Browsers decode a label that starts with `xn--` as Punycode (RFC 5890, section 2.3.2.1).
@@ -116,7 +128,11 @@ fn readable_label(group: &str, resource: &Name) -> Option<String> {
 }
 
 fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> String {
-    let words: Vec<_> = resource.as_str().split(['.', '_', '-']).filter(|word| !word.is_empty()).collect();
+    let words: Vec<_> = resource
+        .as_str()
+        .split(['.', '_', '-'])
+        .filter(|word| !word.is_empty())
+        .collect();
     let mut slug = words.join("-");
     slug.truncate(max_slug_len);
     // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose
@@ -124,9 +140,15 @@ fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> Stri
     let checksum = resource
         .as_str()
         .bytes()
-        .fold(0x811c_9dc5_u32, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+        .fold(0x811c_9dc5_u32, |sum, byte| {
+            (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+        });
     let id = group.to_string();
-    format!("{}-{checksum:08x}{ID_SEPARATOR}{}", slug.trim_end_matches('-'), &id[GroupId::PREFIX.len() + 1..])
+    format!(
+        "{}-{checksum:08x}{ID_SEPARATOR}{}",
+        slug.trim_end_matches('-'),
+        &id[GroupId::PREFIX.len() + 1..]
+    )
 }
 
 impl FromStr for Domain {
@@ -134,14 +156,18 @@ impl FromStr for Domain {
 
     fn from_str(text: &str) -> Result<Self, DomainError> {
         let is_label = |label: &str| {
-            let inner = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+            let inner = label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             (1..=MAX_LABEL_LEN).contains(&label.len())
                 && inner
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
-        let is_address =
-            text.split('.').next_back().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
+        let is_address = text
+            .split('.')
+            .next_back()
+            .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
         if text.len() <= MAX_DOMAIN_LEN && text.split('.').all(is_label) && !is_address {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
@@ -178,7 +204,10 @@ mod tests {
     #[test]
     fn plain_names_give_readable_host_names() {
         assert_eq!(host(1, "site-1", "shop"), "shop--site-1.apps.example.com");
-        assert_eq!(host(1, "acme/site-1", "shop"), "shop--site-1--acme.apps.example.com");
+        assert_eq!(
+            host(1, "acme/site-1", "shop"),
+            "shop--site-1--acme.apps.example.com"
+        );
         assert!(!host(1, &"g".repeat(40), &"r".repeat(21)).contains(ID_SEPARATOR));
         assert_eq!(domain().parse_host("shop.site-1.apps.example.com"), None);
     }
@@ -196,7 +225,10 @@ mod tests {
             ("site-1", &*long),
         ] {
             let host = host(7, group, resource);
-            assert!(host.ends_with("---0000000007.apps.example.com") && !host.starts_with("xn--"), "{host}");
+            assert!(
+                host.ends_with("---0000000007.apps.example.com") && !host.starts_with("xn--"),
+                "{host}"
+            );
         }
         assert_ne!(host(7, "g", "web.v2"), host(7, "g", "web_v2"));
         assert_ne!(host(7, "g", &long), host(7, "g", &long[1..]));
@@ -204,23 +236,44 @@ mod tests {
 
     #[test]
     fn resource_host_names_are_reserved_in_every_spelling() {
-        for host in ["a--b.apps.example.com", "A--B.Apps.example.com.", "a.b.apps.example.com"] {
+        for host in [
+            "a--b.apps.example.com",
+            "A--B.Apps.example.com.",
+            "a.b.apps.example.com",
+        ] {
             assert!(domain().is_reserved(host), "{host}");
         }
         assert!(
-            !domain().is_reserved("gateway.apps.example.com") && !domain().is_reserved("a--b.example.com")
+            !domain().is_reserved("gateway.apps.example.com")
+                && !domain().is_reserved("a--b.example.com")
         );
     }
 
     #[test]
     fn only_subdomains_match_the_domain() {
-        assert_eq!(domain().strip_domain("Shop--site-1.APPS.example.com"), Some("Shop--site-1"));
-        for host in
-            ["apps.example.com", ".apps.example.com", "evilapps.example.com", "example.com", "", "ä.de"]
-        {
+        assert_eq!(
+            domain().strip_domain("Shop--site-1.APPS.example.com"),
+            Some("Shop--site-1")
+        );
+        for host in [
+            "apps.example.com",
+            ".apps.example.com",
+            "evilapps.example.com",
+            "example.com",
+            "",
+            "ä.de",
+        ] {
             assert_eq!(domain().strip_domain(host), None, "{host}");
         }
-        for invalid in ["", "*.example.com", "10.0.0.1", "a..b", "-a.b", "https://a.b", "a.b."] {
+        for invalid in [
+            "",
+            "*.example.com",
+            "10.0.0.1",
+            "a..b",
+            "-a.b",
+            "https://a.b",
+            "a.b.",
+        ] {
             assert!(invalid.parse::<Domain>().is_err(), "{invalid}");
         }
     }
@@ -246,12 +299,16 @@ mod tests {
         let domain: Domain = "apps.example.com".parse().unwrap();
         let id = GroupId::from_random(1);
         for name in ["db", "db.v2", "tcp--db", &"d".repeat(63)] {
-            let host =
-                |resource_type| domain.resource_host(id, "site", &name.parse().unwrap(), resource_type);
+            let host = |resource_type| {
+                domain.resource_host(id, "site", &name.parse().unwrap(), resource_type)
+            };
             let tcp = host(ResourceType::Tcp);
             assert_ne!(tcp, host(ResourceType::Http));
             assert_eq!(domain.parse_host(&tcp), Some(HostLabel::Generated(id)));
-            assert!(domain.strip_domain(&tcp).unwrap().len() <= MAX_LABEL_LEN, "{tcp}");
+            assert!(
+                domain.strip_domain(&tcp).unwrap().len() <= MAX_LABEL_LEN,
+                "{tcp}"
+            );
         }
     }
 }

@@ -25,7 +25,9 @@ impl FromStr for ProxyNetwork {
     type Err = ProxyNetworkError;
 
     fn from_str(text: &str) -> Result<Self, ProxyNetworkError> {
-        parse_network(text).map(Self).ok_or_else(|| ProxyNetworkError(text.to_owned()))
+        parse_network(text)
+            .map(Self)
+            .ok_or_else(|| ProxyNetworkError(text.to_owned()))
     }
 }
 
@@ -39,7 +41,9 @@ impl TrustedProxies {
     }
 
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.0.iter().any(|network| network_contains(&network.0, address))
+        self.0
+            .iter()
+            .any(|network| network_contains(&network.0, address))
     }
 
     /// Returns the client of a request that `sender` sent with these `X-Forwarded-For` lines. The port is 0
@@ -52,7 +56,9 @@ impl TrustedProxies {
         sender: SocketAddr,
         forwarded_for: impl DoubleEndedIterator<Item = &'a [u8]>,
     ) -> SocketAddr {
-        let mut entries = forwarded_for.rev().flat_map(|line| line.rsplit(|byte| *byte == b','));
+        let mut entries = forwarded_for
+            .rev()
+            .flat_map(|line| line.rsplit(|byte| *byte == b','));
         let mut client = sender;
         while self.contains(client.ip())
             && let Some(address) = entries.next().and_then(parse_forwarded_entry)
@@ -65,8 +71,14 @@ impl TrustedProxies {
 
 fn parse_forwarded_entry(entry: &[u8]) -> Option<SocketAddr> {
     let text = str::from_utf8(entry).ok()?.trim();
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    let address: SocketAddr = text.parse().or_else(|_| bare.parse().map(|ip| SocketAddr::new(ip, 0))).ok()?;
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .unwrap_or(text);
+    let address: SocketAddr = text
+        .parse()
+        .or_else(|_| bare.parse().map(|ip| SocketAddr::new(ip, 0)))
+        .ok()?;
     Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
 }
 
@@ -76,13 +88,21 @@ mod tests {
 
     #[test]
     fn forwarded_for_is_read_only_as_far_as_trusted_proxies_wrote_it() {
-        let trusted = TrustedProxies(["10.0.0.0/24", "10.9.9.9"].map(|text| text.parse().unwrap()).into());
+        let trusted = TrustedProxies(
+            ["10.0.0.0/24", "10.9.9.9"]
+                .map(|text| text.parse().unwrap())
+                .into(),
+        );
         let cases: [(&str, &[&str], &str); 10] = [
             ("192.0.2.1:5", &["198.51.100.7"], "192.0.2.1:5"),
             ("10.0.0.1:5", &[], "10.0.0.1:5"),
             ("10.0.0.1:5", &["198.51.100.7"], "198.51.100.7:0"),
             ("10.0.0.1:5", &["10.0.0.2, 198.51.100.7"], "198.51.100.7:0"),
-            ("10.0.0.1:5", &["203.0.113.9", "198.51.100.7,10.9.9.9"], "198.51.100.7:0"),
+            (
+                "10.0.0.1:5",
+                &["203.0.113.9", "198.51.100.7,10.9.9.9"],
+                "198.51.100.7:0",
+            ),
             ("10.0.0.1:5", &["198.51.100.7, unknown"], "10.0.0.1:5"),
             ("10.0.0.1:5", &["198.51.100.7:99"], "198.51.100.7:99"),
             ("10.0.0.1:5", &["[2001:db8::1]"], "[2001:db8::1]:0"),
@@ -90,8 +110,10 @@ mod tests {
             ("10.0.0.1:5", &["::ffff:198.51.100.7"], "198.51.100.7:0"),
         ];
         for (sender, lines, expected) in cases {
-            let client =
-                trusted.client_address(sender.parse().unwrap(), lines.iter().map(|line| line.as_bytes()));
+            let client = trusted.client_address(
+                sender.parse().unwrap(),
+                lines.iter().map(|line| line.as_bytes()),
+            );
             assert_eq!(client.to_string(), expected, "{sender} {lines:?}");
         }
     }

@@ -5,8 +5,13 @@ use serde::{Deserialize, Serialize};
 use super::{MAX_POLICY_LIST_LEN, PolicyError, PolicyRefusal};
 
 /// Headers that make some servers use another method or path than the request line has, with `_` written as `-`.
-const OVERRIDE_HEADERS: [&str; 5] =
-    ["x-http-method", "x-http-method-override", "x-method-override", "x-original-url", "x-rewrite-url"];
+const OVERRIDE_HEADERS: [&str; 5] = [
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
+    "x-original-url",
+    "x-rewrite-url",
+];
 
 /// An empty list allows everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,10 +49,16 @@ impl AccountLimits {
 
     pub(super) fn validate(&self) -> Result<(), PolicyError> {
         let is_method = |method: &String| {
-            !method.is_empty() && method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-')
+            !method.is_empty()
+                && method
+                    .bytes()
+                    .all(|byte| byte.is_ascii_uppercase() || byte == b'-')
         };
         let is_path = |path: &String| is_plain_path(path) && !path.contains(['?', '*', ' ']);
-        if [&self.users, &self.methods, &self.paths].iter().any(|list| list.len() > MAX_POLICY_LIST_LEN) {
+        if [&self.users, &self.methods, &self.paths]
+            .iter()
+            .any(|list| list.len() > MAX_POLICY_LIST_LEN)
+        {
             Err(PolicyError::TooManyEntries)
         } else if !self.methods.iter().all(is_method) {
             Err(PolicyError::Method)
@@ -64,11 +75,19 @@ impl AccountLimits {
     /// # Errors
     ///
     /// Returns the limit that refuses the login.
-    pub fn check_login(&self, user: Option<&str>, enforces_read_only: bool) -> Result<(), PolicyRefusal> {
+    pub fn check_login(
+        &self,
+        user: Option<&str>,
+        enforces_read_only: bool,
+    ) -> Result<(), PolicyRefusal> {
         if user.is_some_and(|user| !allows(&self.users, |listed| listed == user)) {
             return Err(PolicyRefusal::User);
         }
-        if self.read_only && !enforces_read_only { Err(PolicyRefusal::ReadOnly) } else { Ok(()) }
+        if self.read_only && !enforces_read_only {
+            Err(PolicyRefusal::ReadOnly)
+        } else {
+            Ok(())
+        }
     }
 
     /// Decides whether a request with these header names may be sent with the secret. Anything that a server might
@@ -90,13 +109,16 @@ impl AccountLimits {
             let name = pair.split('=').next().unwrap_or_default();
             request.method == "POST"
                 && matches!(
-                    percent_decode(&name.replace('+', " ")).to_ascii_lowercase().trim_ascii_start(),
+                    percent_decode(&name.replace('+', " "))
+                        .to_ascii_lowercase()
+                        .trim_ascii_start(),
                     b"_method" | b".method"
                 )
         });
         // Any other protocol could carry further requests.
-        let has_other_upgrade =
-            request.upgrade.is_some_and(|protocol| !protocol.eq_ignore_ascii_case(b"websocket"));
+        let has_other_upgrade = request
+            .upgrade
+            .is_some_and(|protocol| !protocol.eq_ignore_ascii_case(b"websocket"));
         if has_method_parameter
             || has_other_upgrade
             || header_names.any(|name| OVERRIDE_HEADERS.contains(&&*name.replace('_', "-")))
@@ -106,9 +128,14 @@ impl AccountLimits {
         if !allows(&self.methods, |listed| listed == request.method) {
             return Err(PolicyRefusal::Method);
         }
-        let is_allowed =
-            allows(&self.paths, |prefix| is_below(request.path, prefix) && is_plain_path(request.path));
-        if is_allowed { Ok(()) } else { Err(PolicyRefusal::Path) }
+        let is_allowed = allows(&self.paths, |prefix| {
+            is_below(request.path, prefix) && is_plain_path(request.path)
+        });
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(PolicyRefusal::Path)
+        }
     }
 
     /// Returns whether these limits allow everything that `other` does.
@@ -116,7 +143,9 @@ impl AccountLimits {
         let covers = |own: &[String], others: &[String], matches: fn(&str, &str) -> bool| {
             own.is_empty()
                 || !others.is_empty()
-                    && others.iter().all(|other| allows(own, |listed| matches(other, listed)))
+                    && others
+                        .iter()
+                        .all(|other| allows(own, |listed| matches(other, listed)))
         };
         covers(&self.users, &other.users, str::eq)
             && covers(&self.methods, &other.methods, str::eq)
@@ -138,7 +167,9 @@ fn is_below(path: &str, prefix: &str) -> bool {
 /// what they decode and ignore first, so this errs on the side of refusing.
 fn is_plain_path(path: &str) -> bool {
     let decoded = percent_decode(path);
-    let Ok(decoded) = std::str::from_utf8(&decoded) else { return false };
+    let Ok(decoded) = std::str::from_utf8(&decoded) else {
+        return false;
+    };
     let is_dot_segment = |segment: &str| {
         let name = segment.split([';', '?', '#']).next().unwrap_or_default();
         name.starts_with("..") && name.trim_matches(['.', ' ']).is_empty()
@@ -158,18 +189,40 @@ mod tests {
 
     fn limits(methods: &[&str], paths: &[&str]) -> AccountLimits {
         let list = |items: &[&str]| items.iter().map(ToString::to_string).collect();
-        AccountLimits { methods: list(methods), paths: list(paths), ..AccountLimits::default() }
+        AccountLimits {
+            methods: list(methods),
+            paths: list(paths),
+            ..AccountLimits::default()
+        }
     }
 
-    fn check(limits: &AccountLimits, method: &str, target: &str, header: &str) -> Result<(), PolicyRefusal> {
+    fn check(
+        limits: &AccountLimits,
+        method: &str,
+        target: &str,
+        header: &str,
+    ) -> Result<(), PolicyRefusal> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        limits.check_request(RequestLine { method, path, query, upgrade: None }, ["host", header].into_iter())
+        limits.check_request(
+            RequestLine {
+                method,
+                path,
+                query,
+                upgrade: None,
+            },
+            ["host", header].into_iter(),
+        )
     }
 
     #[test]
     fn paths_match_whole_segments_and_cannot_climb() {
         let limits = limits(&[], &["/api/orders", "/public/"]);
-        for path in ["/api/orders", "/api/orders/7?a=/../b", "/public/a%20b..c", "/public/"] {
+        for path in [
+            "/api/orders",
+            "/api/orders/7?a=/../b",
+            "/public/a%20b..c",
+            "/public/",
+        ] {
             assert_eq!(check(&limits, "DELETE", path, ""), Ok(()), "{path}");
         }
         for path in [
@@ -182,7 +235,11 @@ mod tests {
             "/public/%2e%2e/a",
             "/public/%252e",
         ] {
-            assert_eq!(check(&limits, "GET", path, ""), Err(PolicyRefusal::Path), "{path}");
+            assert_eq!(
+                check(&limits, "GET", path, ""),
+                Err(PolicyRefusal::Path),
+                "{path}"
+            );
         }
     }
 
@@ -190,29 +247,66 @@ mod tests {
     fn methods_cannot_be_overridden() {
         let limits = limits(&["GET", "POST"], &[]);
         assert_eq!(check(&limits, "POST", "/a?method=x", "accept"), Ok(()));
-        assert_eq!(check(&limits, "DELETE", "/a", ""), Err(PolicyRefusal::Method));
-        assert_eq!(check(&limits, "POST", "/a?_method=DELETE", ""), Err(PolicyRefusal::RequestOverride));
+        assert_eq!(
+            check(&limits, "DELETE", "/a", ""),
+            Err(PolicyRefusal::Method)
+        );
+        assert_eq!(
+            check(&limits, "POST", "/a?_method=DELETE", ""),
+            Err(PolicyRefusal::RequestOverride)
+        );
         assert_eq!(
             check(&limits, "POST", "/a", "x-http-method-override"),
             Err(PolicyRefusal::RequestOverride)
         );
-        assert_eq!(check(&AccountLimits::default(), "POST", "/../a", "x-http-method-override"), Ok(()));
+        assert_eq!(
+            check(
+                &AccountLimits::default(),
+                "POST",
+                "/../a",
+                "x-http-method-override"
+            ),
+            Ok(())
+        );
     }
 
     #[test]
     fn login_needs_a_listed_user_and_a_protocol_that_can_be_read_only() {
-        let limits = AccountLimits { users: vec!["app".into()], read_only: true, ..AccountLimits::default() };
+        let limits = AccountLimits {
+            users: vec!["app".into()],
+            read_only: true,
+            ..AccountLimits::default()
+        };
         assert_eq!(limits.check_login(Some("app"), true), Ok(()));
-        assert_eq!(limits.check_login(Some("dba"), true), Err(PolicyRefusal::User));
-        assert_eq!(limits.check_login(Some("app"), false), Err(PolicyRefusal::ReadOnly));
+        assert_eq!(
+            limits.check_login(Some("dba"), true),
+            Err(PolicyRefusal::User)
+        );
+        assert_eq!(
+            limits.check_login(Some("app"), false),
+            Err(PolicyRefusal::ReadOnly)
+        );
     }
 
     #[test]
     fn only_wider_limits_include_others() {
         let narrow = limits(&["GET"], &["/api/orders"]);
-        for wider in [AccountLimits::default(), limits(&["GET", "PUT"], &["/api"]), limits(&["GET"], &[])] {
-            assert!(wider.includes(&narrow) && !narrow.includes(&wider), "{wider:?}");
+        for wider in [
+            AccountLimits::default(),
+            limits(&["GET", "PUT"], &["/api"]),
+            limits(&["GET"], &[]),
+        ] {
+            assert!(
+                wider.includes(&narrow) && !narrow.includes(&wider),
+                "{wider:?}"
+            );
         }
-        assert!(!AccountLimits { read_only: true, ..narrow.clone() }.includes(&narrow));
+        assert!(
+            !AccountLimits {
+                read_only: true,
+                ..narrow.clone()
+            }
+            .includes(&narrow)
+        );
     }
 }

@@ -58,7 +58,9 @@ pub enum PolicyRefusal {
     Use,
     #[error("it contains a private key, which can only be used as a client certificate")]
     PrivateKey,
-    #[error("its policy does not list this virtual host; the site can add the name to `virtual_hosts`")]
+    #[error(
+        "its policy does not list this virtual host; the site can add the name to `virtual_hosts`"
+    )]
     VirtualHost,
     #[error("its policy does not name this token endpoint; the site can set `token_url`")]
     TokenUrl,
@@ -103,7 +105,9 @@ impl SecretPolicy {
             Recipient::TokenEndpoint(_) if *intended.usage != SecretUse::OAuthClient => {
                 return Err(PolicyRefusal::Use);
             }
-            Recipient::TokenEndpoint(url) if self.token_url.as_ref() == Some(url) => (&url.target, &[][..]),
+            Recipient::TokenEndpoint(url) if self.token_url.as_ref() == Some(url) => {
+                (&url.target, &[][..])
+            }
             Recipient::TokenEndpoint(_) => return Err(PolicyRefusal::TokenUrl),
         };
         if value == ValueKind::PrivateKey && *intended.usage != SecretUse::ClientCertificate {
@@ -119,7 +123,8 @@ impl SecretPolicy {
         let is_allowed = |name: &&str| match VirtualHost::split_authority(name) {
             // Some proxies route by the port in `Host`.
             Some((host, port)) if listed_hosts.is_empty() => {
-                host == VirtualHost::from_target(target) && port.is_none_or(|port| port == target.port())
+                host == VirtualHost::from_target(target)
+                    && port.is_none_or(|port| port == target.port())
             }
             Some((host, _)) => listed_hosts.contains(&host),
             None => false,
@@ -159,8 +164,16 @@ mod tests {
     }
 
     /// Checks a cleartext use over verified TLS.
-    #[allow(clippy::unwrap_in_result, reason = "a malformed test input should panic")]
-    fn check(policy: &SecretPolicy, to: &str, usage: &str, hosts: &[&str]) -> Result<(), PolicyRefusal> {
+    #[allow(
+        clippy::unwrap_in_result,
+        reason = "a malformed test input should panic"
+    )]
+    fn check(
+        policy: &SecretPolicy,
+        to: &str,
+        usage: &str,
+        hosts: &[&str],
+    ) -> Result<(), PolicyRefusal> {
         let target = to.parse::<Target>();
         let url = to.parse::<TokenUrl>();
         let recipient = match &url {
@@ -183,10 +196,21 @@ mod tests {
         assert_eq!(check(&policy, "app.corp:443", "header:X-Key", &[]), Ok(()));
         assert_eq!(check(&policy, "10.0.0.7:443", "header:x-key", &[]), Ok(()));
         for server in ["app.corp:444", "evil.corp:443", "10.0.1.7:443"] {
-            assert_eq!(check(&policy, server, "header:x-key", &[]), Err(PolicyRefusal::Server));
+            assert_eq!(
+                check(&policy, server, "header:x-key", &[]),
+                Err(PolicyRefusal::Server)
+            );
         }
-        for usage in ["header:x-request-id", "authorization", "database", "ca-bundle"] {
-            assert_eq!(check(&policy, "app.corp:443", usage, &[]), Err(PolicyRefusal::Use));
+        for usage in [
+            "header:x-request-id",
+            "authorization",
+            "database",
+            "ca-bundle",
+        ] {
+            assert_eq!(
+                check(&policy, "app.corp:443", usage, &[]),
+                Err(PolicyRefusal::Use)
+            );
         }
     }
 
@@ -194,7 +218,8 @@ mod tests {
     fn listed_virtual_hosts_replace_the_targets_own() {
         let own = policy(r#""use":["authorization"]"#);
         let listed = policy(r#""use":["authorization"],"virtual_hosts":["shop.corp"]"#);
-        let allows = |policy, hosts: &[&str]| check(policy, "app.corp:443", "authorization", hosts).is_ok();
+        let allows =
+            |policy, hosts: &[&str]| check(policy, "app.corp:443", "authorization", hosts).is_ok();
         assert!(allows(&own, &["app.corp", "APP.corp:443"]));
         assert!(!allows(&own, &["app.corp", "shop.corp"]) && !allows(&own, &[""]));
         assert!(allows(&listed, &["shop.corp"]) && !allows(&listed, &["app.corp"]));
@@ -204,7 +229,13 @@ mod tests {
     fn other_spellings_of_a_virtual_host_are_refused() {
         let own = policy(r#""use":["authorization"]"#);
         let listed = policy(r#""use":["authorization"],"virtual_hosts":["app.corp"]"#);
-        for host in ["app.corp.", "app.corp...:443", "[app.corp]:443", "app.corp:+443", "app.corp:0443"] {
+        for host in [
+            "app.corp.",
+            "app.corp...:443",
+            "[app.corp]:443",
+            "app.corp:+443",
+            "app.corp:0443",
+        ] {
             for policy in [&own, &listed] {
                 let checked = check(policy, "app.corp:443", "authorization", &[host]);
                 assert_eq!(checked, Err(PolicyRefusal::VirtualHost), "{host}");
@@ -215,7 +246,10 @@ mod tests {
             check(&own, "app.corp:443", "authorization", &other_port),
             Err(PolicyRefusal::VirtualHost)
         );
-        assert_eq!(check(&listed, "app.corp:443", "authorization", &other_port), Ok(()));
+        assert_eq!(
+            check(&listed, "app.corp:443", "authorization", &other_port),
+            Ok(())
+        );
     }
 
     #[test]
@@ -223,7 +257,11 @@ mod tests {
         let policy = policy(r#""use":["database"]"#);
         for prefix in ["64:ff9b::", "::", "::ffff:", "::ffff:0:"] {
             let server = format!("[{prefix}10.0.0.7]:443");
-            assert_eq!(check(&policy, &server, "database", &[]), Err(PolicyRefusal::Server), "{server}");
+            assert_eq!(
+                check(&policy, &server, "database", &[]),
+                Err(PolicyRefusal::Server),
+                "{server}"
+            );
         }
     }
 
@@ -232,13 +270,29 @@ mod tests {
         let url = "https://login.corp/token";
         let policy = policy(&format!(r#""use":["oauth-client"],"token_url":"{url}""#));
         assert_eq!(check(&policy, url, "oauth-client", &["login.corp"]), Ok(()));
-        assert_eq!(check(&policy, url, "oauth-client", &["app.corp"]), Err(PolicyRefusal::VirtualHost));
-        for other in ["https://login.corp/echo", "http://login.corp:443/token", "https://app.corp/token"] {
-            assert_eq!(check(&policy, other, "oauth-client", &[]), Err(PolicyRefusal::TokenUrl));
+        assert_eq!(
+            check(&policy, url, "oauth-client", &["app.corp"]),
+            Err(PolicyRefusal::VirtualHost)
+        );
+        for other in [
+            "https://login.corp/echo",
+            "http://login.corp:443/token",
+            "https://app.corp/token",
+        ] {
+            assert_eq!(
+                check(&policy, other, "oauth-client", &[]),
+                Err(PolicyRefusal::TokenUrl)
+            );
         }
         assert_eq!(check(&policy, "app.corp:443", "oauth-client", &[]), Ok(()));
-        assert_eq!(check(&policy, "app.corp:443", "authorization", &[]), Err(PolicyRefusal::Use));
-        assert_eq!(check(&policy, "login.corp:443", "oauth-client", &[]), Err(PolicyRefusal::Server));
+        assert_eq!(
+            check(&policy, "app.corp:443", "authorization", &[]),
+            Err(PolicyRefusal::Use)
+        );
+        assert_eq!(
+            check(&policy, "login.corp:443", "oauth-client", &[]),
+            Err(PolicyRefusal::Server)
+        );
     }
 
     #[test]
@@ -248,25 +302,58 @@ mod tests {
         let target: Target = "app.corp:443".parse().unwrap();
         let decide = |extra: &str, method, value| {
             let policy = policy(&format!(r#""use":["database"]{extra}"#));
-            [Transport::Plain, Transport::UnverifiedTls, Transport::VerifiedTls].map(|transport| {
+            [
+                Transport::Plain,
+                Transport::UnverifiedTls,
+                Transport::VerifiedTls,
+            ]
+            .map(|transport| {
                 let recipient = Recipient::Server(&target);
                 let usage = &SecretUse::Database;
                 policy
-                    .check(&IntendedUse { recipient, usage, virtual_hosts: &[], method, transport }, value)
+                    .check(
+                        &IntendedUse {
+                            recipient,
+                            usage,
+                            virtual_hosts: &[],
+                            method,
+                            transport,
+                        },
+                        value,
+                    )
                     .err()
             })
         };
         for (extra, method, expected) in [
-            ("", Cleartext, [Some(TlsRequired), Some(TlsUnverified), None]),
+            (
+                "",
+                Cleartext,
+                [Some(TlsRequired), Some(TlsUnverified), None],
+            ),
             ("", ChallengeResponse, [None; 3]),
             ("", Weak, [Some(WeakAuth); 3]),
             (r#","allow_weak_auth":true"#, Weak, [None; 3]),
             (r#","min_tls":"none""#, Cleartext, [None; 3]),
-            (r#","min_tls":"require""#, Cleartext, [Some(TlsRequired), None, None]),
-            (r#","min_tls":"verify""#, ChallengeResponse, [Some(TlsRequired), Some(TlsUnverified), None]),
+            (
+                r#","min_tls":"require""#,
+                Cleartext,
+                [Some(TlsRequired), None, None],
+            ),
+            (
+                r#","min_tls":"verify""#,
+                ChallengeResponse,
+                [Some(TlsRequired), Some(TlsUnverified), None],
+            ),
         ] {
-            assert_eq!(decide(extra, method, ValueKind::Opaque), expected, "{extra} {method:?}");
+            assert_eq!(
+                decide(extra, method, ValueKind::Opaque),
+                expected,
+                "{extra} {method:?}"
+            );
         }
-        assert_eq!(decide("", ChallengeResponse, ValueKind::PrivateKey), [Some(PrivateKey); 3]);
+        assert_eq!(
+            decide("", ChallengeResponse, ValueKind::PrivateKey),
+            [Some(PrivateKey); 3]
+        );
     }
 }

@@ -62,7 +62,12 @@ pub enum ValueKind {
 impl ValueKind {
     /// Classifies a value by its PEM labels (RFC 7468), without parsing it.
     pub fn classify(value: &[u8]) -> Self {
-        let count = |label: &[u8]| value.windows(label.len()).filter(|window| *window == label).count();
+        let count = |label: &[u8]| {
+            value
+                .windows(label.len())
+                .filter(|window| *window == label)
+                .count()
+        };
         let certificates = count(b"-----BEGIN CERTIFICATE-----");
         if count(b"PRIVATE KEY-----") > 0 {
             Self::PrivateKey
@@ -109,7 +114,10 @@ impl VirtualHost {
     /// The target's own host.
     pub fn from_target(target: &Target) -> Self {
         let host = target.server_name();
-        Self(host.parse::<IpAddr>().map_or_else(|_| host.to_owned(), |address| address.to_string()))
+        Self(
+            host.parse::<IpAddr>()
+                .map_or_else(|_| host.to_owned(), |address| address.to_string()),
+        )
     }
 }
 
@@ -117,9 +125,13 @@ impl FromStr for VirtualHost {
     type Err = PolicyError;
 
     fn from_str(text: &str) -> Result<Self, PolicyError> {
-        let bracketed = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let bracketed = text
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'));
         let host = bracketed.filter(|host| host.contains(':')).unwrap_or(text);
-        Target::new(host, 1).map(|target| Self::from_target(&target)).map_err(|_| PolicyError::VirtualHost)
+        Target::new(host, 1)
+            .map(|target| Self::from_target(&target))
+            .map_err(|_| PolicyError::VirtualHost)
     }
 }
 
@@ -141,7 +153,9 @@ impl FromStr for SecretUse {
             "ca-bundle" => Ok(Self::CaBundle),
             _ => {
                 let name = text.strip_prefix("header:").ok_or(PolicyError::Use)?;
-                parse_header_name(name).map(Self::Header).map_err(|_| PolicyError::HeaderName)
+                parse_header_name(name)
+                    .map(Self::Header)
+                    .map_err(|_| PolicyError::HeaderName)
             }
         }
     }
@@ -187,7 +201,10 @@ impl FromStr for ServerPin {
     type Err = PolicyError;
 
     fn from_str(text: &str) -> Result<Self, PolicyError> {
-        text.strip_prefix("sha256:").and_then(parse_sha256_hex).map(Self).ok_or(PolicyError::ServerPin)
+        text.strip_prefix("sha256:")
+            .and_then(parse_sha256_hex)
+            .map(Self)
+            .ok_or(PolicyError::ServerPin)
     }
 }
 
@@ -205,22 +222,37 @@ mod tests {
 
     #[test]
     fn uses_round_trip() {
-        for text in
-            ["database", "authorization", "header:x-key", "oauth-client", "client-certificate", "ca-bundle"]
-        {
+        for text in [
+            "database",
+            "authorization",
+            "header:x-key",
+            "oauth-client",
+            "client-certificate",
+            "ca-bundle",
+        ] {
             assert_eq!(text.parse::<SecretUse>().unwrap().to_string(), text);
         }
-        assert_eq!("header:X-Key".parse(), Ok(SecretUse::Header("x-key".to_owned())));
-        assert_eq!("header:host".parse::<SecretUse>(), Err(PolicyError::HeaderName));
+        assert_eq!(
+            "header:X-Key".parse(),
+            Ok(SecretUse::Header("x-key".to_owned()))
+        );
+        assert_eq!(
+            "header:host".parse::<SecretUse>(),
+            Err(PolicyError::HeaderName)
+        );
         assert_eq!("any".parse::<SecretUse>(), Err(PolicyError::Use));
     }
 
     #[test]
     fn default_uses_depend_on_the_value_kind() {
         let certificate = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
-        let uses =
-            |value: &str, has_token_url| ValueKind::classify(value.as_bytes()).default_uses(has_token_url);
-        assert_eq!(uses("hunter2", false), [SecretUse::Database, SecretUse::Authorization]);
+        let uses = |value: &str, has_token_url| {
+            ValueKind::classify(value.as_bytes()).default_uses(has_token_url)
+        };
+        assert_eq!(
+            uses("hunter2", false),
+            [SecretUse::Database, SecretUse::Authorization]
+        );
         assert_eq!(uses("hunter2", true), [SecretUse::OAuthClient]);
         assert_eq!(uses(&certificate.repeat(2), false), [SecretUse::CaBundle]);
         let with_key = format!("{certificate}-----BEGIN EC PRIVATE KEY----- AA==");
@@ -236,9 +268,18 @@ mod tests {
         for text in ["fd00::1", "[fd00:0::1]", "[fd00::1]:443"] {
             assert_eq!(host(text).as_deref(), Some("fd00::1"), "{text}");
         }
-        for text in ["", "erp.corp:80@evil", "erp.corp,evil", "erp.corp/x", "*.corp"] {
+        for text in [
+            "",
+            "erp.corp:80@evil",
+            "erp.corp,evil",
+            "erp.corp/x",
+            "*.corp",
+        ] {
             assert_eq!(host(text), None, "{text}");
         }
-        assert_eq!("erp.corp:443".parse::<VirtualHost>(), Err(PolicyError::VirtualHost));
+        assert_eq!(
+            "erp.corp:443".parse::<VirtualHost>(),
+            Err(PolicyError::VirtualHost)
+        );
     }
 }

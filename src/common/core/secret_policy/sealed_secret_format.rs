@@ -21,7 +21,8 @@ const FORMAT: &str = "warren-secret-1";
 const TAG_BYTES: usize = 16;
 
 // 256 bytes cover the format name, the fingerprint, the encapsulated key and the tag.
-const _: () = assert!((MAX_SEALED_VALUE_LEN + MAX_POLICY_JSON_LEN) * 4 / 3 + 256 <= MAX_SEALED_TEXT_LEN);
+const _: () =
+    assert!((MAX_SEALED_VALUE_LEN + MAX_POLICY_JSON_LEN) * 4 / 3 + 256 <= MAX_SEALED_TEXT_LEN);
 
 /// A structurally valid sealed secret. Nothing in it has been authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +50,9 @@ pub enum SealedFormatError {
     Encoding,
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    #[error("BODY must hold an encapsulated key and an encrypted value of 1 to {MAX_SEALED_VALUE_LEN} bytes")]
+    #[error(
+        "BODY must hold an encapsulated key and an encrypted value of 1 to {MAX_SEALED_VALUE_LEN} bytes"
+    )]
     BodyLength,
 }
 
@@ -65,18 +68,31 @@ impl<'a> SealedSecret<'a> {
         }
         let (header, body) = text.rsplit_once('.').ok_or(SealedFormatError::Layout)?;
         let fields: Vec<_> = header.splitn(4, '.').collect();
-        let [FORMAT, fingerprint, policy] = fields[..] else { return Err(SealedFormatError::Layout) };
+        let [FORMAT, fingerprint, policy] = fields[..] else {
+            return Err(SealedFormatError::Layout);
+        };
         if !is_fingerprint(fingerprint) {
             return Err(SealedFormatError::Fingerprint);
         }
-        let decode = |field: &str| URL_SAFE_NO_PAD.decode(field).map_err(|_| SealedFormatError::Encoding);
+        let decode = |field: &str| {
+            URL_SAFE_NO_PAD
+                .decode(field)
+                .map_err(|_| SealedFormatError::Encoding)
+        };
         let policy = SecretPolicy::from_json(&decode(policy)?)?;
         let body = decode(body)?;
-        let value_bytes = body.len().saturating_sub(ENCAPSULATED_KEY_BYTES + TAG_BYTES);
+        let value_bytes = body
+            .len()
+            .saturating_sub(ENCAPSULATED_KEY_BYTES + TAG_BYTES);
         if !(1..=MAX_SEALED_VALUE_LEN).contains(&value_bytes) {
             return Err(SealedFormatError::BodyLength);
         }
-        Ok(Self { fingerprint, policy, header, body })
+        Ok(Self {
+            fingerprint,
+            policy,
+            header,
+            body,
+        })
     }
 }
 
@@ -86,13 +102,20 @@ impl<'a> SealedSecret<'a> {
 ///
 /// Fails if the policy is invalid or too large.
 pub fn format_header(fingerprint: &str, policy: &SecretPolicy) -> Result<String, PolicyError> {
-    Ok(format!("{FORMAT}.{fingerprint}.{}", URL_SAFE_NO_PAD.encode(policy.to_json()?)))
+    Ok(format!(
+        "{FORMAT}.{fingerprint}.{}",
+        URL_SAFE_NO_PAD.encode(policy.to_json()?)
+    ))
 }
 
 /// Whether `text` is eight groups of four lowercase hexadecimal digits, separated by hyphens.
 fn is_fingerprint(text: &str) -> bool {
-    let is_group =
-        |group: &str| group.len() == 4 && group.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let is_group = |group: &str| {
+        group.len() == 4
+            && group
+                .bytes()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
     text.split('-').count() == 8 && text.split('-').all(is_group)
 }
 
@@ -133,9 +156,15 @@ mod tests {
             (format!("{valid}\n"), Encoding),
             (format!("{valid}=="), Encoding),
             (sealed_text(KEY, "", 49), Policy(PolicyError::Malformed)),
-            (sealed_text(KEY, r#"{"for":[],"use":["database"]}"#, 49), Policy(PolicyError::NoServers)),
+            (
+                sealed_text(KEY, r#"{"for":[],"use":["database"]}"#, 49),
+                Policy(PolicyError::NoServers),
+            ),
             (sealed_text(KEY, POLICY, 48), BodyLength),
-            (sealed_text(KEY, POLICY, 49 + MAX_SEALED_VALUE_LEN), BodyLength),
+            (
+                sealed_text(KEY, POLICY, 49 + MAX_SEALED_VALUE_LEN),
+                BodyLength,
+            ),
             (sealed_text(KEY, POLICY, MAX_SEALED_TEXT_LEN), TooLong),
         ] {
             assert_eq!(SealedSecret::parse(&text), Err(error), "{text}");

@@ -67,8 +67,15 @@ impl ConfigError {
     pub fn for_document(origin: &str, message: impl fmt::Display) -> Self {
         let path = String::new();
         let message = message.to_string();
-        let problem = ConfigProblem { path, message, location: ProblemLocation::Unknown };
-        Self { origin: origin.to_owned(), problems: vec![problem] }
+        let problem = ConfigProblem {
+            path,
+            message,
+            location: ProblemLocation::Unknown,
+        };
+        Self {
+            origin: origin.to_owned(),
+            problems: vec![problem],
+        }
     }
 
     /// Adds line numbers from `text`, the document that was read, and sorts the errors by line.
@@ -84,12 +91,23 @@ impl ConfigError {
     /// first) and from flags that set the `overridden` paths. Replaces any earlier line numbers.
     #[must_use]
     pub fn with_line_numbers_in(mut self, files: &[(&str, &str)], overridden: &[String]) -> Self {
-        let paths: HashSet<_> =
-            self.problems.iter().flat_map(|problem| with_ancestors(&problem.path)).collect();
-        let files: Vec<_> = files.iter().map(|(name, text)| (*name, LineIndex::new(text, &paths))).collect();
+        let paths: HashSet<_> = self
+            .problems
+            .iter()
+            .flat_map(|problem| with_ancestors(&problem.path))
+            .collect();
+        let files: Vec<_> = files
+            .iter()
+            .map(|(name, text)| (*name, LineIndex::new(text, &paths)))
+            .collect();
         let find = |path: &str| {
-            let (file, line) = files.iter().find_map(|(name, index)| Some((*name, index.line(path)?)))?;
-            Some(ProblemLocation::Line { file: file.to_owned(), line })
+            let (file, line) = files
+                .iter()
+                .find_map(|(name, index)| Some((*name, index.line(path)?)))?;
+            Some(ProblemLocation::Line {
+                file: file.to_owned(),
+                line,
+            })
         };
         for problem in &mut self.problems {
             problem.location = if problem.location == ProblemLocation::Override
@@ -97,13 +115,16 @@ impl ConfigError {
             {
                 ProblemLocation::Override
             } else {
-                with_ancestors(&problem.path).find_map(find).unwrap_or(ProblemLocation::Unknown)
+                with_ancestors(&problem.path)
+                    .find_map(find)
+                    .unwrap_or(ProblemLocation::Unknown)
             };
         }
-        self.problems.sort_by_key(|problem| match &problem.location {
-            ProblemLocation::Line { file, line } => (false, file.clone(), *line),
-            ProblemLocation::Unknown | ProblemLocation::Override => (true, String::new(), 0),
-        });
+        self.problems
+            .sort_by_key(|problem| match &problem.location {
+                ProblemLocation::Line { file, line } => (false, file.clone(), *line),
+                ProblemLocation::Unknown | ProblemLocation::Override => (true, String::new(), 0),
+            });
         self
     }
 }
@@ -111,12 +132,24 @@ impl ConfigError {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = self.problems.len();
-        write!(f, "{}: {count} error{}", self.origin, if count == 1 { "" } else { "s" })?;
-        for ConfigProblem { path, message, location } in &self.problems {
+        write!(
+            f,
+            "{}: {count} error{}",
+            self.origin,
+            if count == 1 { "" } else { "s" }
+        )?;
+        for ConfigProblem {
+            path,
+            message,
+            location,
+        } in &self.problems
+        {
             f.write_str("\n  ")?;
             match location {
                 ProblemLocation::Unknown => {}
-                ProblemLocation::Line { file, line } if *file == self.origin => write!(f, "line {line}: ")?,
+                ProblemLocation::Line { file, line } if *file == self.origin => {
+                    write!(f, "line {line}: ")?
+                }
                 ProblemLocation::Line { file, line } => write!(f, "{file}, line {line}: ")?,
                 ProblemLocation::Override => f.write_str("flag or environment variable: ")?,
             }
@@ -148,9 +181,16 @@ impl ProblemCollector {
         }
         let path = path.into();
         let message = truncate(&message.to_string(), MAX_MESSAGE_BYTES).into_owned();
-        let location =
-            if self.is_overridden(&path) { ProblemLocation::Override } else { ProblemLocation::Unknown };
-        self.found.borrow_mut().push(ConfigProblem { path, message, location });
+        let location = if self.is_overridden(&path) {
+            ProblemLocation::Override
+        } else {
+            ProblemLocation::Unknown
+        };
+        self.found.borrow_mut().push(ConfigProblem {
+            path,
+            message,
+            location,
+        });
     }
 
     /// Whether further errors are only counted.
@@ -189,26 +229,41 @@ impl ProblemCollector {
         }
         let omitted = self.omitted.get();
         if omitted > 0 {
-            problems.extend(ConfigError::for_document(origin, format_args!("and {omitted} more")).problems);
+            problems.extend(
+                ConfigError::for_document(origin, format_args!("and {omitted} more")).problems,
+            );
         }
-        if problems.is_empty() { Ok(value) } else { Err(ConfigError { origin: origin.to_owned(), problems }) }
+        if problems.is_empty() {
+            Ok(value)
+        } else {
+            Err(ConfigError {
+                origin: origin.to_owned(),
+                problems,
+            })
+        }
     }
 }
 
 /// Whether `path` is listed in `overridden`, or is an element of a list that is, such as `gateways[1]`.
 fn is_overridden(path: &str, overridden: &[String]) -> bool {
     overridden.iter().any(|key| {
-        path.strip_prefix(key.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('['))
+        path.strip_prefix(key.as_str())
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('['))
     })
 }
 
 fn join_path(path: &str, key: &str) -> String {
-    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
+    if path.is_empty() {
+        key.to_owned()
+    } else {
+        format!("{path}.{key}")
+    }
 }
 
 /// Whether a YAML document has only comments and whitespace.
 pub(crate) fn is_blank(text: &str) -> bool {
-    text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
+    text.lines()
+        .all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
 }
 
 /// Parses YAML or JSON into a tree. An empty document is an empty mapping.
@@ -225,7 +280,9 @@ pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     }
     yaml::parse(text).map_err(|error| {
         // Omit the surrounding lines: they may contain a token or a password.
-        let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
+        let message = error
+            .without_snippet()
+            .render_with_formatter(&serde_saphyr::UserMessageFormatter);
         ConfigError::for_document(
             origin,
             format_args!("invalid YAML: {}", truncate(&message, MAX_MESSAGE_BYTES)),
@@ -257,11 +314,20 @@ impl<'p> SectionReader<'p> {
             Value::Object(map) => map,
             Value::Null => Map::new(),
             other => {
-                problems.report(path.clone(), format!("expected a mapping, found {}", type_name_of(&other)));
+                problems.report(
+                    path.clone(),
+                    format!("expected a mapping, found {}", type_name_of(&other)),
+                );
                 Map::new()
             }
         };
-        Self { path, map, known: Vec::new(), nested: BTreeMap::new(), problems }
+        Self {
+            path,
+            map,
+            known: Vec::new(),
+            nested: BTreeMap::new(),
+            problems,
+        }
     }
 
     pub fn problems(&self) -> &'p ProblemCollector {
@@ -301,7 +367,10 @@ impl<'p> SectionReader<'p> {
             return self.reader_for(key, self.get(key).cloned().unwrap_or_default());
         };
         let mapping = self.value(name);
-        self.nested.entry(name).or_insert_with(|| mapping.section()).value(rest)
+        self.nested
+            .entry(name)
+            .or_insert_with(|| mapping.section())
+            .value(rest)
     }
 
     /// Looks up a key, which may be dotted.
@@ -312,7 +381,11 @@ impl<'p> SectionReader<'p> {
     }
 
     fn reader_for(&self, key: &str, value: Value) -> ValueReader<'p> {
-        ValueReader { path: self.path_of(key), value, problems: self.problems }
+        ValueReader {
+            path: self.path_of(key),
+            value,
+            problems: self.problems,
+        }
     }
 
     fn take_reader(&mut self, key: &'static str) -> Option<ValueReader<'p>> {
@@ -356,11 +429,19 @@ impl<'p> SectionReader<'p> {
         key: &'static str,
     ) -> Option<Vec<(String, T)>> {
         let items = self.take_reader(key)?.items()?;
-        Some(items.iter().filter_map(|item| Some((item.path.clone(), item.parse()?))).collect())
+        Some(
+            items
+                .iter()
+                .filter_map(|item| Some((item.path.clone(), item.parse()?)))
+                .collect(),
+        )
     }
 
     /// See [`ValueReader::key_value_list`].
-    pub fn key_value_list<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<Vec<T>> {
+    pub fn key_value_list<T: FromStr<Err: fmt::Display>>(
+        &mut self,
+        key: &'static str,
+    ) -> Option<Vec<T>> {
         self.take_reader(key)?.key_value_list()
     }
 
@@ -388,7 +469,8 @@ impl<'p> SectionReader<'p> {
 
     /// Whether `key` is present with an empty list or without a value.
     pub fn has_empty_list(&self, key: &str) -> bool {
-        self.get(key).is_some_and(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
+        self.get(key)
+            .is_some_and(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
     }
 
     /// Records an error if the list `key` is present but empty. Use it for a restriction that is lifted when
@@ -407,28 +489,53 @@ impl<'p> SectionReader<'p> {
 
     /// Records an error for every key that was not read.
     pub fn finish(self) {
-        let Self { path, map, known: mut keys, nested, problems } = self;
+        let Self {
+            path,
+            map,
+            known: mut keys,
+            nested,
+            problems,
+        } = self;
         nested.into_values().for_each(Self::finish);
         keys.sort_unstable();
         keys.dedup();
         let section = problems.sections.borrow().len();
         let unknown_before = problems.unknown.borrow().len();
-        for (key, value) in map.into_iter().filter(|(key, _)| !keys.contains(&key.as_str())) {
+        for (key, value) in map
+            .into_iter()
+            .filter(|(key, _)| !keys.contains(&key.as_str()))
+        {
             let problem = problems.found.borrow().len();
             problems.report(join_path(&path, &key), "unknown key");
             if problem < MAX_PROBLEMS {
-                let children = value.as_object().map(|map| map.keys().cloned().collect()).unwrap_or_default();
-                problems.unknown.borrow_mut().push(UnknownKey { problem, section, key, children });
+                let children = value
+                    .as_object()
+                    .map(|map| map.keys().cloned().collect())
+                    .unwrap_or_default();
+                problems.unknown.borrow_mut().push(UnknownKey {
+                    problem,
+                    section,
+                    key,
+                    children,
+                });
             }
         }
         if section < MAX_HINT_SECTIONS || problems.unknown.borrow().len() > unknown_before {
-            problems.sections.borrow_mut().push(SectionKeys { path, keys });
+            problems
+                .sections
+                .borrow_mut()
+                .push(SectionKeys { path, keys });
         }
     }
 
     /// Returns the text of the scalar `value`. Records an error at `path` for any other value.
     pub fn expect_string(&self, path: &str, value: Value) -> Option<String> {
-        ValueReader { path: path.to_owned(), value, problems: self.problems }.string()
+        ValueReader {
+            path: path.to_owned(),
+            value,
+            problems: self.problems,
+        }
+        .string()
     }
 }
 
@@ -451,7 +558,12 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 /// Formats a duration in the largest unit that is exact, in the form that [`parse_duration`] reads.
 pub fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let units = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1_000, "s"),
+    ];
     match units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)) {
         Some(_) if ms == 0 => "0s".to_owned(),
         Some((size, unit)) => format!("{}{unit}", ms / size),
@@ -460,8 +572,13 @@ pub fn format_duration(duration: Duration) -> String {
 }
 
 /// Size units, largest first.
-pub(crate) const SIZE_UNITS: [(&str, u64); 5] =
-    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+pub(crate) const SIZE_UNITS: [(&str, u64); 5] = [
+    ("TiB", 1 << 40),
+    ("GiB", 1 << 30),
+    ("MiB", 1 << 20),
+    ("KiB", 1 << 10),
+    ("B", 1),
+];
 
 /// Formats a size in the largest unit that is exact, in the form that [`crate::settings::config_schema::ByteSize`] reads.
 pub fn format_size(size: u64) -> String {
@@ -504,20 +621,25 @@ mod tests {
             sso.report("issuer", "required");
         }
         sso.finish();
-        let rules = root.take("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default();
+        let rules = root
+            .take("rules")
+            .and_then(|rules| rules.as_array().cloned())
+            .unwrap_or_default();
         for (index, rule) in rules.into_iter().enumerate() {
             let mut rule = SectionReader::at_path(format!("rules[{index}]"), rule, &problems);
             rule.list::<u16>("ports");
             rule.finish();
         }
         root.finish();
-        problems.into_result("gateway.yaml", ()).unwrap_err().with_line_numbers(text)
+        problems
+            .into_result("gateway.yaml", ())
+            .unwrap_err()
+            .with_line_numbers(text)
     }
 
     #[test]
     fn all_errors_are_reported_in_line_order() {
-        let text =
-            "listen: 127.0.0.1\nlimits:\n  sessions: many\n  opens: 0\ndrain_timeout: soon\nmetricz: 1\n";
+        let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\n  opens: 0\ndrain_timeout: soon\nmetricz: 1\n";
         assert_eq!(
             parse_errors(text).to_string(),
             "gateway.yaml: 5 errors\n  \
@@ -531,8 +653,11 @@ mod tests {
 
     #[test]
     fn number_and_length_of_errors_are_limited() {
-        let keys: String = (0..MAX_PROBLEMS + 50).map(|number| format!("k{number}: 1\n")).collect();
-        let problems = parse_errors(&format!("drain_timeout: {}\n{keys}", "x".repeat(100_000))).problems;
+        let keys: String = (0..MAX_PROBLEMS + 50)
+            .map(|number| format!("k{number}: 1\n"))
+            .collect();
+        let problems =
+            parse_errors(&format!("drain_timeout: {}\n{keys}", "x".repeat(100_000))).problems;
         assert_eq!(problems.len(), MAX_PROBLEMS + 1);
         assert_eq!(problems[0].message.len(), MAX_MESSAGE_BYTES);
         assert_eq!(problems[MAX_PROBLEMS].message, "and 51 more");
@@ -541,17 +666,35 @@ mod tests {
     #[test]
     fn lines_are_found_in_every_yaml_style() {
         for (text, expected) in [
-            ("# comment\n\nlimits: {sessions: 1,\n  opns: 2}\n", "line 4: limits.opns:"),
-            ("{\n \"limits\": {\n  \"opns\": 2\n }\n}", "line 3: limits.opns:"),
-            ("rules:\n- ports: [1]\n- ports:\n  - 2\n  - x\n", "line 5: rules[1].ports[1]:"),
+            (
+                "# comment\n\nlimits: {sessions: 1,\n  opns: 2}\n",
+                "line 4: limits.opns:",
+            ),
+            (
+                "{\n \"limits\": {\n  \"opns\": 2\n }\n}",
+                "line 3: limits.opns:",
+            ),
+            (
+                "rules:\n- ports: [1]\n- ports:\n  - 2\n  - x\n",
+                "line 5: rules[1].ports[1]:",
+            ),
             ("rules: [{},\n  {prts: [1]}]\n", "line 2: rules[1].prts:"),
             ("metrics: |\n  limit: 1\nlimit: 1\n", "line 3: limit:"),
-            ("listen:\r\nmetrics: &m x\r\nlimits:\r\n  opens: *m\r\n", "line 4: limits.opens:"),
-            ("rules:\n- &first {}\n- *first\n- x: 1\n", "line 4: rules[2].x:"),
+            (
+                "listen:\r\nmetrics: &m x\r\nlimits:\r\n  opens: *m\r\n",
+                "line 4: limits.opens:",
+            ),
+            (
+                "rules:\n- &first {}\n- *first\n- x: 1\n",
+                "line 4: rules[2].x:",
+            ),
             ("\nsso: {}\n", "line 2: sso.issuer: required"),
         ] {
             let error = parse_errors(text).to_string();
-            assert!(error.starts_with(&format!("gateway.yaml: 1 error\n  {expected}")), "{text}\n{error}");
+            assert!(
+                error.starts_with(&format!("gateway.yaml: 1 error\n  {expected}")),
+                "{text}\n{error}"
+            );
         }
     }
 
@@ -563,8 +706,16 @@ mod tests {
             ("drain: 1", ", did you mean `drain_timeout`?", ""),
             ("quota: {sessions: 1}", ", did you mean `limits`?", ""),
             ("stop_timeout: 1", ", did you mean `drain_timeout`?", valid),
-            ("sessions: 1", ", did you mean `sessions` under `limits`?", valid),
-            ("limits.opens: 1", ", did you mean `opens` under `limits` or `limits`?", valid),
+            (
+                "sessions: 1",
+                ", did you mean `sessions` under `limits`?",
+                valid,
+            ),
+            (
+                "limits.opens: 1",
+                ", did you mean `opens` under `limits` or `limits`?",
+                valid,
+            ),
             ("issuer: x", ", did you mean `issuer` under `sso`?", valid),
             (
                 "limits: {listen: 1}",
@@ -573,20 +724,28 @@ mod tests {
             ),
             ("meters: 1", "; the nearest valid key is `metrics`", valid),
         ] {
-            assert_eq!(parse_errors(text).problems[0].message, format!("unknown key{hint}{valid}"), "{text}");
+            assert_eq!(
+                parse_errors(text).problems[0].message,
+                format!("unknown key{hint}{valid}"),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn merged_configuration_names_the_source_of_each_error() {
-        let files =
-            [("new.yaml", "limits: {opens: 0}"), ("old.yaml", "listen: 0.0.0.0:1\nlimits:\n  sessions: 0")];
+        let files = [
+            ("new.yaml", "limits: {opens: 0}"),
+            ("old.yaml", "listen: 0.0.0.0:1\nlimits:\n  sessions: 0"),
+        ];
         let error = parse_errors("listen: x\nlimits: {opens: 0, sessions: 0}")
             .with_line_numbers_in(&files, &["listen".to_owned()]);
         let error = error.to_string();
-        for part in
-            ["new.yaml, line 1: limits.opens", "old.yaml, line 3: limits.sessions", "variable: listen"]
-        {
+        for part in [
+            "new.yaml, line 1: limits.opens",
+            "old.yaml, line 3: limits.sessions",
+            "variable: listen",
+        ] {
             assert!(error.contains(part), "{error}");
         }
     }
@@ -594,9 +753,17 @@ mod tests {
     #[test]
     fn yaml_syntax_error_names_the_file() {
         let error = parse_yaml("agent.yaml", "a: [1, 2").unwrap_err();
-        assert!(error.to_string().starts_with("agent.yaml: 1 error\n"), "{error}");
-        let error = parse_yaml("agent.yaml", "token: secret\na: [1, 2").unwrap_err().to_string();
-        assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
+        assert!(
+            error.to_string().starts_with("agent.yaml: 1 error\n"),
+            "{error}"
+        );
+        let error = parse_yaml("agent.yaml", "token: secret\na: [1, 2")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("line 2") && !error.contains("secret"),
+            "{error}"
+        );
     }
 
     #[test]

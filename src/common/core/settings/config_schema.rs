@@ -26,7 +26,9 @@ use serde::Serialize;
 pub use serde_json::Value;
 use serde_json::json;
 
-use crate::settings::config_reader::{ProblemCollector, SectionReader, ValueReader, parse_duration};
+use crate::settings::config_reader::{
+    ProblemCollector, SectionReader, ValueReader, parse_duration,
+};
 
 mod overrides;
 mod values;
@@ -80,7 +82,15 @@ pub struct Key {
 
 impl Key {
     pub fn new(name: &'static str, description: &'static str, shape: fn() -> Shape) -> Self {
-        Self { name, description, shape, default: Value::Null, range: None, required: None, check: None }
+        Self {
+            name,
+            description,
+            shape,
+            default: Value::Null,
+            range: None,
+            required: None,
+            check: None,
+        }
     }
 
     /// Sets a name other than the field's. A name such as `log.format` puts the key in a nested mapping.
@@ -90,22 +100,34 @@ impl Key {
 
     /// Sets the default, written as in the config file. Options, collections and sections need none.
     pub fn default(self, value: impl Serialize) -> Self {
-        Self { default: json!(value), ..self }
+        Self {
+            default: json!(value),
+            ..self
+        }
     }
 
     /// Limits an integer or a duration. The bounds are written as in the config file.
     pub fn range(self, range: RangeInclusive<impl Serialize>) -> Self {
-        Self { range: Some([json!(range.start()), json!(range.end())]), ..self }
+        Self {
+            range: Some([json!(range.start()), json!(range.end())]),
+            ..self
+        }
     }
 
     /// Makes a missing key an error. `advice` says what to write.
     pub fn required(self, advice: &'static str) -> Self {
-        Self { required: Some(advice), ..self }
+        Self {
+            required: Some(advice),
+            ..self
+        }
     }
 
     /// Checks the text of the value, or of each item of a list.
     pub fn check(self, check: TextCheck) -> Self {
-        Self { check: Some(check), ..self }
+        Self {
+            check: Some(check),
+            ..self
+        }
     }
 
     /// Reads this key from `section`, and records its errors. An invalid value is replaced with the default, so
@@ -113,12 +135,19 @@ impl Key {
     pub fn read<T: ConfigValue>(self, section: &mut SectionReader<'_>) -> Option<T> {
         let reader = section.value(self.name);
         if reader.value.is_null() && self.required.is_none() {
-            return T::read(ValueReader { value: self.default, ..reader });
+            return T::read(ValueReader {
+                value: self.default,
+                ..reader
+            });
         }
         let value = self.validate(&reader).and_then(|()| T::read(reader));
         value.or_else(|| {
             let problems = &ProblemCollector::default();
-            T::read(ValueReader { path: String::new(), value: self.default, problems })
+            T::read(ValueReader {
+                path: String::new(),
+                value: self.default,
+                problems,
+            })
         })
     }
 
@@ -130,11 +159,19 @@ impl Key {
         if let Some([min, max]) = &self.range
             && !(magnitude(min)..=magnitude(max)).contains(&magnitude(&reader.value))
         {
-            let kind = if min.is_number() { "an integer" } else { "a duration" };
+            let kind = if min.is_number() {
+                "an integer"
+            } else {
+                "a duration"
+            };
             return reader.reject_type(&format!("{kind} from {min} to {max}").replace('"', ""));
         }
         if let Some(check) = self.check {
-            let items = if reader.value.is_array() { reader.clone().items()? } else { vec![reader.clone()] };
+            let items = if reader.value.is_array() {
+                reader.clone().items()?
+            } else {
+                vec![reader.clone()]
+            };
             for item in items {
                 if let Err(message) = check(&item.string()?) {
                     item.problems.report(item.path, message);
@@ -147,7 +184,10 @@ impl Key {
 
 /// Returns an integer, or a duration in milliseconds.
 fn magnitude(value: &Value) -> Option<u128> {
-    value.as_u64().map(u128::from).or_else(|| Some(parse_duration(value.as_str()?)?.as_millis()))
+    value
+        .as_u64()
+        .map(u128::from)
+        .or_else(|| Some(parse_duration(value.as_str()?)?.as_millis()))
 }
 
 /// A mapping with fixed keys. [`crate::config_section!`] implements this.
@@ -175,7 +215,10 @@ pub trait ConfigSection: Sized {
 
     /// Returns the settings of an empty file. Panics like [`Self::read_or_default`].
     fn defaults() -> Self {
-        Self::read_or_default(&mut SectionReader::root(Value::Null, &ProblemCollector::default()))
+        Self::read_or_default(&mut SectionReader::root(
+            Value::Null,
+            &ProblemCollector::default(),
+        ))
     }
 
     /// Adds the keys that are set to `mapping`, without secrets.

@@ -35,12 +35,21 @@ impl<'de> Visitor<'de> for DuplicateKeyPath {
         f.write_str("a JSON value")
     }
 
-    scalars!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+    scalars!(
+        visit_unit(),
+        visit_bool(bool),
+        visit_i64(i64),
+        visit_u64(u64),
+        visit_f64(f64),
+        visit_str(&str)
+    );
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
         let mut index = 0_usize;
         while let Some(Self(inner)) = items.next_element::<Self>()? {
-            self.0 = self.0.or_else(|| inner.map(|path| format!("[{index}]{path}")));
+            self.0 = self
+                .0
+                .or_else(|| inner.map(|path| format!("[{index}]{path}")));
             index += 1;
         }
         Ok(self)
@@ -49,7 +58,11 @@ impl<'de> Visitor<'de> for DuplicateKeyPath {
     fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Self, A::Error> {
         let mut keys = BTreeSet::new();
         while let Some((key, Self(inner))) = entries.next_entry::<String, Self>()? {
-            let inner = if keys.contains(&key) { Some(String::new()) } else { inner };
+            let inner = if keys.contains(&key) {
+                Some(String::new())
+            } else {
+                inner
+            };
             self.0 = self.0.or_else(|| inner.map(|path| format!(".{key}{path}")));
             keys.insert(key);
         }
@@ -67,9 +80,16 @@ mod tests {
             (r#"{"a": 1, "b": {"a": [null, true, -1, 0.5, "x"]}}"#, None),
             (r#"{"a": 1, "a": 1}"#, Some("a")),
             (r#"{"a": 1, "\u0061": 2}"#, Some("a")),
-            (r#"{"a": [{}, {"b": {"c": 1, "c": 2}}], "d": 1}"#, Some("a[1].b.c")),
+            (
+                r#"{"a": [{}, {"b": {"c": 1, "c": 2}}], "d": 1}"#,
+                Some("a[1].b.c"),
+            ),
         ] {
-            assert_eq!(find_duplicate_key(json.as_bytes()).as_deref(), path, "{json}");
+            assert_eq!(
+                find_duplicate_key(json.as_bytes()).as_deref(),
+                path,
+                "{json}"
+            );
         }
     }
 }

@@ -15,7 +15,9 @@ pub enum EncodingError {
     Utf8,
     #[error("the text has a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8")]
     Utf16,
-    #[error("the text contains a NUL byte, as UTF-16 without a byte order mark does; save it as UTF-8")]
+    #[error(
+        "the text contains a NUL byte, as UTF-16 without a byte order mark does; save it as UTF-8"
+    )]
     Nul,
 }
 
@@ -54,9 +56,12 @@ pub fn decode_secret(mut bytes: Vec<u8>) -> io::Result<Vec<u8>> {
 }
 
 fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, EncodingError> {
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(EncodingError::Utf16) };
+    let (pairs, []) = bytes.as_chunks::<2>() else {
+        return Err(EncodingError::Utf16);
+    };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(to_unit)).collect();
-    text.map(String::into_bytes).map_err(|_| EncodingError::Utf16)
+    text.map(String::into_bytes)
+        .map_err(|_| EncodingError::Utf16)
 }
 
 impl From<EncodingError> for io::Error {
@@ -91,7 +96,10 @@ mod tests {
             (b"\xff\xfea\0\n", EncodingError::Utf16),
             (b"\xff\xfe\x00\xd8", EncodingError::Utf16),
         ] {
-            assert_eq!(decode(bytes.to_vec()).unwrap_err().to_string(), expected.to_string());
+            assert_eq!(
+                decode(bytes.to_vec()).unwrap_err().to_string(),
+                expected.to_string()
+            );
         }
         assert_eq!(decode_secret(b" K\xf6ln ".to_vec()).unwrap(), b" K\xf6ln ");
     }
@@ -99,6 +107,9 @@ mod tests {
     #[test]
     fn concatenated_pem_files_lose_every_byte_order_mark() {
         let pem = "-----BEGIN CERTIFICATE-----\r\nAA==\r\n-----END CERTIFICATE-----\r\n";
-        assert_eq!(decode(format!("\u{feff}{pem}").repeat(2).into()).unwrap(), pem.repeat(2));
+        assert_eq!(
+            decode(format!("\u{feff}{pem}").repeat(2).into()).unwrap(),
+            pem.repeat(2)
+        );
     }
 }

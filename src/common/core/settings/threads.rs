@@ -34,8 +34,14 @@ impl FromStr for ThreadCount {
     type Err = ThreadCountError;
 
     fn from_str(text: &str) -> Result<Self, ThreadCountError> {
-        let count = text.trim().parse().ok().filter(|count| (1..=MAX_THREADS).contains(count));
-        count.map(Self).ok_or_else(|| ThreadCountError(text.to_owned()))
+        let count = text
+            .trim()
+            .parse()
+            .ok()
+            .filter(|count| (1..=MAX_THREADS).contains(count));
+        count
+            .map(Self)
+            .ok_or_else(|| ThreadCountError(text.to_owned()))
     }
 }
 

@@ -33,7 +33,8 @@ mod tests {
     #[test]
     fn timestamp_changes_only_with_the_value() {
         let mut since = ChangeTracker::default();
-        let times = [("a", 5), ("a", 6), ("b", 7), ("b", 9), ("a", 10)].map(|(v, now)| since.record(&v, now));
+        let times = [("a", 5), ("a", 6), ("b", 7), ("b", 9), ("a", 10)]
+            .map(|(v, now)| since.record(&v, now));
         assert_eq!(times, [5, 5, 7, 7, 10]);
         assert_eq!(since.record(&"a", 3), 3, "a clock set back");
     }

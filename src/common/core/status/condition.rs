@@ -296,11 +296,16 @@ impl ConditionKind {
         match self {
             Self::Revoked => other != Self::Revoked,
             Self::AwaitingApproval => matches!(other, Self::NotEnrolled | Self::NoTunnel),
-            Self::NotEnrolled | Self::CertificateExpired | Self::ProxyRejected | Self::VersionMismatch => {
-                other == Self::NoTunnel
+            Self::NotEnrolled
+            | Self::CertificateExpired
+            | Self::ProxyRejected
+            | Self::VersionMismatch => other == Self::NoTunnel,
+            Self::IdentityInUse | Self::ShuttingDown => {
+                matches!(other, Self::NoTunnel | Self::NoQuorum)
             }
-            Self::IdentityInUse | Self::ShuttingDown => matches!(other, Self::NoTunnel | Self::NoQuorum),
-            Self::RelayApprovalRequired | Self::ReplacementApprovalRequired => other == Self::NotJoined,
+            Self::RelayApprovalRequired | Self::ReplacementApprovalRequired => {
+                other == Self::NotJoined
+            }
             Self::RaftStopped | Self::Resynchronizing => other == Self::NoQuorum,
             _ => false,
         }
@@ -308,10 +313,18 @@ impl ConditionKind {
 
     /// Returns the advice and the command for one subject. `subject` is an agent's ID or a resource's name.
     pub fn advice_with_command(self, group: &str, subject: &str) -> String {
-        let Some(command) = self.command() else { return self.advice().to_owned() };
-        let command =
-            command.replace("{group}", group).replace("{agent}", subject).replace("{resource}", subject);
-        let place = if command == "warren doctor" { " on the agent's host" } else { "" };
+        let Some(command) = self.command() else {
+            return self.advice().to_owned();
+        };
+        let command = command
+            .replace("{group}", group)
+            .replace("{agent}", subject)
+            .replace("{resource}", subject);
+        let place = if command == "warren doctor" {
+            " on the agent's host"
+        } else {
+            ""
+        };
         format!("{} (run `{command}`{place})", self.advice())
     }
 }
@@ -328,7 +341,10 @@ impl Condition {
     /// Creates a condition. `detail` may come from an agent, so it is truncated to
     /// [`MAX_CONDITION_DETAIL_LEN`] and its control characters are replaced.
     pub fn new(kind: ConditionKind, detail: &str) -> Self {
-        Self { kind, detail: truncate(detail, MAX_CONDITION_DETAIL_LEN).replace(char::is_control, " ") }
+        Self {
+            kind,
+            detail: truncate(detail, MAX_CONDITION_DETAIL_LEN).replace(char::is_control, " "),
+        }
     }
 }
 
@@ -336,7 +352,11 @@ impl Condition {
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind.summary())?;
-        if self.detail.is_empty() { Ok(()) } else { write!(f, ": {}", self.detail) }
+        if self.detail.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ": {}", self.detail)
+        }
     }
 }
 
@@ -385,13 +405,17 @@ impl ConditionSet {
     #[must_use]
     pub fn without_symptoms(&self) -> Self {
         let is_symptom = |kind| self.0.keys().any(|cause| cause.causes(kind));
-        self.iter().filter(|condition| !is_symptom(condition.kind)).cloned().collect()
+        self.iter()
+            .filter(|condition| !is_symptom(condition.kind))
+            .cloned()
+            .collect()
     }
 
     /// Returns the first condition of the worst severity, which is the likeliest cause.
     pub fn worst(&self) -> Option<&Condition> {
         let severity = self.severity()?;
-        self.iter().find(|condition| condition.kind.severity() == severity)
+        self.iter()
+            .find(|condition| condition.kind.severity() == severity)
     }
 
     /// Returns whether the subject can serve sessions, as far as its conditions say.
@@ -415,18 +439,36 @@ impl ConditionSet {
         let lines = conditions.into_iter().map(|condition| {
             let kind = condition.kind;
             let severity = condition.kind.severity();
-            let prefix = if severity == Severity::Critical { "not ready" } else { severity.into_str() };
-            format!("{prefix}: {condition} [{}]\n  fix: {}\n", kind.code(), kind.advice())
+            let prefix = if severity == Severity::Critical {
+                "not ready"
+            } else {
+                severity.into_str()
+            };
+            format!(
+                "{prefix}: {condition} [{}]\n  fix: {}\n",
+                kind.code(),
+                kind.advice()
+            )
         });
-        self.is_ready().then(|| "ready\n".to_owned()).into_iter().chain(lines).collect()
+        self.is_ready()
+            .then(|| "ready\n".to_owned())
+            .into_iter()
+            .chain(lines)
+            .collect()
     }
 
     /// Reads the output of [`Self::to_readiness_text`]. Other lines and unknown codes are skipped.
     pub fn from_readiness_text(text: &str) -> Self {
         let parse = |line: &str| {
-            let (message, code) = line.split_once(": ")?.1.strip_suffix(']')?.rsplit_once(" [")?;
+            let (message, code) = line
+                .split_once(": ")?
+                .1
+                .strip_suffix(']')?
+                .rsplit_once(" [")?;
             let kind = ConditionKind::from_code(code)?;
-            let detail = message.strip_prefix(kind.summary()).and_then(|rest| rest.strip_prefix(": "));
+            let detail = message
+                .strip_prefix(kind.summary())
+                .and_then(|rest| rest.strip_prefix(": "));
             Some(Condition::new(kind, detail.unwrap_or_default()))
         };
         text.lines().filter_map(parse).collect()
@@ -435,13 +477,22 @@ impl ConditionSet {
 
 impl Extend<Condition> for ConditionSet {
     fn extend<I: IntoIterator<Item = Condition>>(&mut self, conditions: I) {
-        self.0.extend(conditions.into_iter().map(|condition| (condition.kind, condition)));
+        self.0.extend(
+            conditions
+                .into_iter()
+                .map(|condition| (condition.kind, condition)),
+        );
     }
 }
 
 impl FromIterator<Condition> for ConditionSet {
     fn from_iter<I: IntoIterator<Item = Condition>>(conditions: I) -> Self {
-        Self(conditions.into_iter().map(|condition| (condition.kind, condition)).collect())
+        Self(
+            conditions
+                .into_iter()
+                .map(|condition| (condition.kind, condition))
+                .collect(),
+        )
     }
 }
 
@@ -453,23 +504,39 @@ mod tests {
     fn every_kind_has_a_unique_code_and_advice() {
         for kind in ConditionKind::ALL.iter().copied() {
             let code = kind.code();
-            assert_eq!(ConditionKind::from_code(code), Some(kind), "{code} is used twice");
-            assert!(code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'), "{code}");
+            assert_eq!(
+                ConditionKind::from_code(code),
+                Some(kind),
+                "{code} is used twice"
+            );
+            assert!(
+                code.bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_'),
+                "{code}"
+            );
             for text in [kind.summary(), kind.advice()] {
                 assert!(!text.is_empty() && !text.ends_with('.'), "{code}: {text}");
-                assert!(!text.contains("warren ") && !text.contains("--"), "{code} names a command: {text}");
+                assert!(
+                    !text.contains("warren ") && !text.contains("--"),
+                    "{code} names a command: {text}"
+                );
             }
         }
     }
 
     #[test]
     fn hiding_symptoms_never_lowers_the_severity() {
-        let set =
-            |kinds: [ConditionKind; 2]| ConditionSet::from_iter(kinds.map(|kind| Condition::new(kind, "")));
+        let set = |kinds: [ConditionKind; 2]| {
+            ConditionSet::from_iter(kinds.map(|kind| Condition::new(kind, "")))
+        };
         for &one in ConditionKind::ALL {
             for &other in ConditionKind::ALL {
                 let both = set([one, other]);
-                assert_eq!(both.without_symptoms().severity(), both.severity(), "{both:?}");
+                assert_eq!(
+                    both.without_symptoms().severity(),
+                    both.severity(),
+                    "{both:?}"
+                );
             }
         }
         let revoked = set([ConditionKind::Revoked, ConditionKind::NoTunnel]).without_symptoms();
@@ -481,7 +548,10 @@ mod tests {
     fn revoking_is_advised_only_for_agents_that_are_gone_for_good() {
         for kind in ConditionKind::ALL {
             let advice = kind.advice_with_command("site", "agt-1");
-            assert!(!advice.contains("revoke") || advice.contains("gone for good"), "{advice}");
+            assert!(
+                !advice.contains("revoke") || advice.contains("gone for good"),
+                "{advice}"
+            );
         }
     }
 
@@ -494,7 +564,11 @@ mod tests {
                 Condition::new(ConditionKind::Cloned, ""),
             ]);
             let text = set.to_readiness_text();
-            assert_eq!(text.starts_with("not ready: "), kind.severity() == Severity::Critical, "{text}");
+            assert_eq!(
+                text.starts_with("not ready: "),
+                kind.severity() == Severity::Critical,
+                "{text}"
+            );
             assert!(text.contains(kind.advice()), "{text}");
             assert_eq!(ConditionSet::from_readiness_text(&text), set);
         }
@@ -505,9 +579,15 @@ mod tests {
         let mut set = ConditionSet::default();
         let kind = ConditionKind::DiskUnwritable;
         assert!(set.raise(kind, "disk\nfull") && !set.raise(kind, "disk\nfull"));
-        assert_eq!(set.get(kind).unwrap().to_string(), "cannot write to its data directory: disk full");
+        assert_eq!(
+            set.get(kind).unwrap().to_string(),
+            "cannot write to its data directory: disk full"
+        );
         assert!(set.raise(ConditionKind::NoTunnel, &"x".repeat(10_000)));
-        assert!(set.iter().all(|condition| condition.detail.len() <= MAX_CONDITION_DETAIL_LEN));
+        assert!(
+            set.iter()
+                .all(|condition| condition.detail.len() <= MAX_CONDITION_DETAIL_LEN)
+        );
         assert_eq!(set.severity(), Some(Severity::Critical));
         assert!(set.set(ConditionKind::NoTunnel, None) && set.clear(kind) && !set.clear(kind));
         assert_eq!(set.severity(), None);

@@ -24,7 +24,13 @@ pub enum GroupHealth {
 }
 
 impl GroupHealth {
-    pub const ALL: [Self; 5] = [Self::AwaitingSetup, Self::Healthy, Self::AtRisk, Self::Degraded, Self::Down];
+    pub const ALL: [Self; 5] = [
+        Self::AwaitingSetup,
+        Self::Healthy,
+        Self::AtRisk,
+        Self::Degraded,
+        Self::Down,
+    ];
 
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -100,13 +106,22 @@ impl fmt::Display for GroupHealthReason {
             Self::NoTunnel => write!(f, "no agents are connected to this gateway"),
             Self::NoMembers => write!(f, "the group has no agents"),
             Self::NoAgentsServing { members } => {
-                write!(f, "0 of {} available", pluralize(*members, "agent", "agents"))
+                write!(
+                    f,
+                    "0 of {} available",
+                    pluralize(*members, "agent", "agents")
+                )
             }
-            Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
+            Self::NoQuorum => write!(
+                f,
+                "no quorum: sessions continue, but config changes are rejected"
+            ),
             Self::Locked => f.write_str(ConditionKind::GroupLocked.summary()),
             Self::ConfigRolledBack => f.write_str(ConditionKind::ConfigRolledBack.summary()),
             Self::PortsUnavailable { resources } => write!(f, "{} not listening", are(*resources)),
-            Self::ResourcesUnreachable { resources } => write!(f, "{} unavailable", are(*resources)),
+            Self::ResourcesUnreachable { resources } => {
+                write!(f, "{} unavailable", are(*resources))
+            }
             Self::SingleAgent => write!(f, "only one agent, so there is no failover"),
             Self::OneAgentServing { members } => write!(f, "only 1 of {members} agents available"),
             Self::QuorumAtRisk { reachable, voters } => {
@@ -162,10 +177,15 @@ impl GroupObservations {
     /// Counts the members that are running. Those that are drained, or connected only to another gateway,
     /// are included.
     fn online_agents(&self) -> u32 {
-        let is_online =
-            |member: &MemberObservations| member.tunnels > 0 || member.reachability.reachable_from > 0;
+        let is_online = |member: &MemberObservations| {
+            member.tunnels > 0 || member.reachability.reachable_from > 0
+        };
         let members = self.members.iter().map(|(member, _)| member);
-        count(members.filter(|member| member.admin_state.is_some() && !member.revoked && is_online(member)))
+        count(
+            members.filter(|member| {
+                member.admin_state.is_some() && !member.revoked && is_online(member)
+            }),
+        )
     }
 }
 
@@ -175,11 +195,20 @@ pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessmen
     let online = observed.online_agents();
     let expected = observed.expected_agents;
     // A group that serves nothing has a worse condition.
-    if online < expected && !matches!(assessment.status, GroupHealth::AwaitingSetup | GroupHealth::Down) {
-        conditions.raise(ConditionKind::FewerAgentsThanExpected, &format!("{online} of {expected}"));
+    if online < expected
+        && !matches!(
+            assessment.status,
+            GroupHealth::AwaitingSetup | GroupHealth::Down
+        )
+    {
+        conditions.raise(
+            ConditionKind::FewerAgentsThanExpected,
+            &format!("{online} of {expected}"),
+        );
     }
-    let is_enabled =
-        |(member, _): &(MemberObservations, _)| member.admin_state == Some(MemberAdminState::Enabled);
+    let is_enabled = |(member, _): &(MemberObservations, _)| {
+        member.admin_state == Some(MemberAdminState::Enabled)
+    };
     let kind = match assessment.reason {
         GroupHealthReason::NoAgentsJoined | GroupHealthReason::NoMembers => ConditionKind::NoAgents,
         GroupHealthReason::NoAgentsServing { .. } if !observed.members.iter().any(is_enabled) => {
@@ -200,15 +229,26 @@ pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessmen
 /// Computes the health of a group and the reason for it.
 pub fn assess_group(observed: &GroupObservations) -> GroupAssessment {
     let reason = worst_reason(observed);
-    GroupAssessment { status: reason.health(), reason }
+    GroupAssessment {
+        status: reason.health(),
+        reason,
+    }
 }
 
 fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
-    let joined = || observed.members.iter().filter(|(member, _)| member.admin_state.is_some());
+    let joined = || {
+        observed
+            .members
+            .iter()
+            .filter(|(member, _)| member.admin_state.is_some())
+    };
     let members = count(joined());
     if members == 0 {
-        let may_join =
-            observed.members.is_empty() || observed.members.iter().any(|(member, _)| member.tunnels > 0);
+        let may_join = observed.members.is_empty()
+            || observed
+                .members
+                .iter()
+                .any(|(member, _)| member.tunnels > 0);
         return match (observed.has_reported, may_join) {
             (true, _) => GroupHealthReason::NoMembers,
             (false, true) => GroupHealthReason::NoAgentsJoined,
@@ -217,7 +257,8 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
     }
     let serving = count(joined().filter(|(_, status)| status.is_serving()));
     let voters = count(joined().filter(|(member, _)| member.voter));
-    let reachable = count(joined().filter(|(member, _)| member.voter && member.counts_toward_quorum()));
+    let reachable =
+        count(joined().filter(|(member, _)| member.voter && member.counts_toward_quorum()));
     let online = observed.online_agents();
     let expected = observed.expected_agents;
     let needs_failover = expected != 1;
@@ -225,13 +266,15 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
         0 => GroupHealthReason::NoAgentsServing { members },
         _ if observed.raised.contains(ConditionKind::GroupLocked) => GroupHealthReason::Locked,
         _ if !observed.quorum => GroupHealthReason::NoQuorum,
-        _ if observed.raised.contains(ConditionKind::ConfigRolledBack) => GroupHealthReason::ConfigRolledBack,
-        _ if observed.unavailable_ports > 0 => {
-            GroupHealthReason::PortsUnavailable { resources: observed.unavailable_ports }
+        _ if observed.raised.contains(ConditionKind::ConfigRolledBack) => {
+            GroupHealthReason::ConfigRolledBack
         }
-        _ if observed.unreachable_resources > 0 => {
-            GroupHealthReason::ResourcesUnreachable { resources: observed.unreachable_resources }
-        }
+        _ if observed.unavailable_ports > 0 => GroupHealthReason::PortsUnavailable {
+            resources: observed.unavailable_ports,
+        },
+        _ if observed.unreachable_resources > 0 => GroupHealthReason::ResourcesUnreachable {
+            resources: observed.unreachable_resources,
+        },
         1 if members == 1 && expected == 0 => GroupHealthReason::SingleAgent,
         1 if members > 1 && needs_failover => GroupHealthReason::OneAgentServing { members },
         // The gateway breaks the tie between two voters, so either may fail.
@@ -244,7 +287,9 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
         }
         _ if online < expected => GroupHealthReason::FewerAgentsThanExpected { online, expected },
         _ if needs_failover && observed.single_agent_resources > 0 => {
-            GroupHealthReason::ResourcesAtRisk { resources: observed.single_agent_resources }
+            GroupHealthReason::ResourcesAtRisk {
+                resources: observed.single_agent_resources,
+            }
         }
         _ if serving == members => GroupHealthReason::AllAgentsServing,
         _ => GroupHealthReason::SomeAgentsServing { serving, members },
@@ -268,7 +313,9 @@ mod tests {
     }
 
     fn group(members: &[MemberObservations]) -> GroupObservations {
-        let assessed = members.iter().map(|observed| (observed.clone(), assess_member(observed).status));
+        let assessed = members
+            .iter()
+            .map(|observed| (observed.clone(), assess_member(observed).status));
         GroupObservations {
             members: assessed.collect(),
             has_reported: true,
@@ -278,7 +325,11 @@ mod tests {
     }
 
     fn unreported_group(members: &[MemberObservations]) -> GroupObservations {
-        GroupObservations { has_reported: false, quorum: false, ..group(members) }
+        GroupObservations {
+            has_reported: false,
+            quorum: false,
+            ..group(members)
+        }
     }
 
     #[test]
@@ -291,38 +342,76 @@ mod tests {
             ..three()
         };
         let table = [
-            (GroupObservations::default(), AwaitingSetup, "no agents have joined yet"),
             (
-                unreported_group(&[MemberObservations { tunnels: 1, ..enrolled() }]),
+                GroupObservations::default(),
                 AwaitingSetup,
                 "no agents have joined yet",
             ),
-            (unreported_group(&[enrolled()]), Down, "no agents are connected to this gateway"),
+            (
+                unreported_group(&[MemberObservations {
+                    tunnels: 1,
+                    ..enrolled()
+                }]),
+                AwaitingSetup,
+                "no agents have joined yet",
+            ),
+            (
+                unreported_group(&[enrolled()]),
+                Down,
+                "no agents are connected to this gateway",
+            ),
             (group(&[enrolled()]), Down, "the group has no agents"),
             (
-                group(&[disconnected_member(), disconnected_member(), disconnected_member()]),
+                group(&[
+                    disconnected_member(),
+                    disconnected_member(),
+                    disconnected_member(),
+                ]),
                 Down,
                 "0 of 3 agents available",
             ),
             (
                 GroupObservations {
                     quorum: false,
-                    ..group(&[serving_member(), disconnected_member(), disconnected_member()])
+                    ..group(&[
+                        serving_member(),
+                        disconnected_member(),
+                        disconnected_member(),
+                    ])
                 },
                 Degraded,
                 "no quorum: sessions continue, but config changes are rejected",
             ),
-            (GroupObservations { unavailable_ports: 1, ..three() }, Degraded, "1 resource is not listening"),
+            (
+                GroupObservations {
+                    unavailable_ports: 1,
+                    ..three()
+                },
+                Degraded,
+                "1 resource is not listening",
+            ),
             (lost(1, 1), Degraded, "1 resource is unavailable"),
-            (group(&[serving_member()]), AtRisk, "only one agent, so there is no failover"),
-            (group(&[serving_member(), disconnected_member()]), AtRisk, "only 1 of 2 agents available"),
+            (
+                group(&[serving_member()]),
+                AtRisk,
+                "only one agent, so there is no failover",
+            ),
+            (
+                group(&[serving_member(), disconnected_member()]),
+                AtRisk,
+                "only 1 of 2 agents available",
+            ),
             (group(&[serving_member(), serving_member()]), Healthy, ""),
             (
                 group(&[serving_member(), serving_member(), disconnected_member()]),
                 AtRisk,
                 "quorum will be lost if one more agent fails (2 of 3 voters reachable)",
             ),
-            (lost(0, 2), AtRisk, "2 resources are reachable from only one agent"),
+            (
+                lost(0, 2),
+                AtRisk,
+                "2 resources are reachable from only one agent",
+            ),
             (
                 group(&[
                     serving_member(),
@@ -340,7 +429,10 @@ mod tests {
                 group(&[
                     serving_member(),
                     serving_member(),
-                    MemberObservations { reachability: reachability(2, 2), ..disconnected_member() },
+                    MemberObservations {
+                        reachability: reachability(2, 2),
+                        ..disconnected_member()
+                    },
                 ]),
                 Healthy,
                 "2 of 3 agents available",
@@ -349,7 +441,10 @@ mod tests {
                 group(&[
                     serving_member(),
                     serving_member(),
-                    MemberObservations { reachability: reachability(0, 2), ..serving_member() },
+                    MemberObservations {
+                        reachability: reachability(0, 2),
+                        ..serving_member()
+                    },
                 ]),
                 AtRisk,
                 "quorum will be lost if one more agent fails (2 of 3 voters reachable)",
@@ -357,10 +452,17 @@ mod tests {
         ];
         for (observed, status, reason) in table {
             let assessed = assess_group(&observed);
-            assert_eq!((assessed.status, assessed.reason.to_string().as_str()), (status, reason));
+            assert_eq!(
+                (assessed.status, assessed.reason.to_string().as_str()),
+                (status, reason)
+            );
             assert!(GroupHealthReason::CODES.contains(&assessed.reason.as_str()));
             let is_ready = group_conditions(&observed, assessed).is_ready();
-            assert_eq!(is_ready, !matches!(status, AwaitingSetup | Down), "{reason}");
+            assert_eq!(
+                is_ready,
+                !matches!(status, AwaitingSetup | Down),
+                "{reason}"
+            );
         }
     }
 
@@ -368,40 +470,76 @@ mod tests {
     fn expected_size_decides_whether_a_group_is_at_risk() {
         let up = serving_member;
         let down = disconnected_member;
-        let elsewhere = || MemberObservations { reachability: reachability(2, 2), ..down() };
-        let drained = || MemberObservations { admin_state: Some(MemberAdminState::Draining), ..up() };
+        let elsewhere = || MemberObservations {
+            reachability: reachability(2, 2),
+            ..down()
+        };
+        let drained = || MemberObservations {
+            admin_state: Some(MemberAdminState::Draining),
+            ..up()
+        };
         for (expected_agents, members, reason, has_too_few) in [
             (0, vec![up()], "single_agent", false),
             (1, vec![up()], "all_agents_serving", false),
             (1, vec![up(), down()], "some_agents_serving", false),
             (1, vec![down()], "no_agents_serving", false),
             (2, vec![up()], "fewer_agents_than_expected", true),
-            (2, vec![up(), enrolled()], "fewer_agents_than_expected", true),
+            (
+                2,
+                vec![up(), enrolled()],
+                "fewer_agents_than_expected",
+                true,
+            ),
             (2, vec![up(), down()], "one_agent_serving", true),
             (2, vec![up(), up(), up()], "all_agents_serving", false),
             (3, vec![up(), up()], "fewer_agents_than_expected", true),
             (3, vec![up(), up(), down()], "quorum_at_risk", true),
-            (3, vec![up(), up(), elsewhere()], "some_agents_serving", false),
+            (
+                3,
+                vec![up(), up(), elsewhere()],
+                "some_agents_serving",
+                false,
+            ),
             (3, vec![up(), up(), drained()], "some_agents_serving", false),
-            (5, vec![up(), up(), up(), up(), down()], "fewer_agents_than_expected", true),
+            (
+                5,
+                vec![up(), up(), up(), up(), down()],
+                "fewer_agents_than_expected",
+                true,
+            ),
         ] {
-            let observed = GroupObservations { expected_agents, ..group(&members) };
+            let observed = GroupObservations {
+                expected_agents,
+                ..group(&members)
+            };
             let assessed = assess_group(&observed);
-            let is_raised =
-                group_conditions(&observed, assessed).contains(ConditionKind::FewerAgentsThanExpected);
-            assert_eq!((assessed.reason.as_str(), is_raised), (reason, has_too_few), "{observed:?}");
+            let is_raised = group_conditions(&observed, assessed)
+                .contains(ConditionKind::FewerAgentsThanExpected);
+            assert_eq!(
+                (assessed.reason.as_str(), is_raised),
+                (reason, has_too_few),
+                "{observed:?}"
+            );
         }
     }
 
     #[test]
     fn drained_group_is_distinguished_from_failed_group() {
-        let drained =
-            MemberObservations { admin_state: Some(MemberAdminState::Draining), ..serving_member() };
+        let drained = MemberObservations {
+            admin_state: Some(MemberAdminState::Draining),
+            ..serving_member()
+        };
         let worst = |members: &[MemberObservations]| {
             let observed = group(members);
-            group_conditions(&observed, assess_group(&observed)).worst().unwrap().kind
+            group_conditions(&observed, assess_group(&observed))
+                .worst()
+                .unwrap()
+                .kind
         };
-        assert_eq!(worst(&[drained.clone(), disconnected_member()]), ConditionKind::NoAgentsServing);
+        assert_eq!(
+            worst(&[drained.clone(), disconnected_member()]),
+            ConditionKind::NoAgentsServing
+        );
         assert_eq!(worst(&[drained]), ConditionKind::AllAgentsDrained);
     }
 }

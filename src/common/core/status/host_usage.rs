@@ -80,7 +80,13 @@ impl UsageSample {
 impl HostUsage {
     /// Records a measurement, and returns the new status if it changed. A `limit` of 0 means that the
     /// measurement failed. The status then stays the same, because exhaustion may have caused the failure.
-    pub fn record(&mut self, metric: UsageMetric, used: u64, limit: u64, now_ms: u64) -> Option<HealthState> {
+    pub fn record(
+        &mut self,
+        metric: UsageMetric,
+        used: u64,
+        limit: u64,
+        now_ms: u64,
+    ) -> Option<HealthState> {
         let sample = self.get_mut(metric);
         let before = sample.status;
         sample.used = used;
@@ -158,12 +164,21 @@ mod tests {
     fn status_follows_thresholds_with_hysteresis() {
         use HealthState::{Down, Suspect, Up};
         assert_eq!(
-            statuses_after(UsageMetric::FileDescriptors, &[799, 800, 949, 950, 901, 899, 751, 749]),
+            statuses_after(
+                UsageMetric::FileDescriptors,
+                &[799, 800, 949, 950, 901, 899, 751, 749]
+            ),
             [Up, Suspect, Suspect, Down, Down, Suspect, Suspect, Up]
         );
-        assert_eq!(statuses_after(UsageMetric::Cpu, &[949, 950, 1_000, 899]), [Up, Suspect, Suspect, Up]);
+        assert_eq!(
+            statuses_after(UsageMetric::Cpu, &[949, 950, 1_000, 899]),
+            [Up, Suspect, Suspect, Up]
+        );
         assert_eq!(statuses_after(UsageMetric::Memory, &[970, 100]), [Down, Up]);
-        assert_eq!(statuses_after(UsageMetric::Disk, &[980, 945, 929]), [Down, Down, Suspect]);
+        assert_eq!(
+            statuses_after(UsageMetric::Disk, &[980, 945, 929]),
+            [Down, Down, Suspect]
+        );
     }
 
     #[test]
@@ -172,7 +187,10 @@ mod tests {
         usage.record(UsageMetric::FileDescriptors, 990, 1_000, 1);
         assert_eq!(usage.record(UsageMetric::FileDescriptors, 0, 0, 2), None);
         assert!(usage.is_exhausted());
-        assert_eq!(usage.record(UsageMetric::FileDescriptors, 10, 1_000, 3), Some(HealthState::Up));
+        assert_eq!(
+            usage.record(UsageMetric::FileDescriptors, 10, 1_000, 3),
+            Some(HealthState::Up)
+        );
     }
 
     #[test]
@@ -193,10 +211,16 @@ mod tests {
     fn status_change_records_its_time_and_message() {
         let mut usage = HostUsage::default();
         assert_eq!(usage.record(UsageMetric::Memory, 5, 0, 7), None);
-        assert_eq!(usage.record(UsageMetric::Memory, 95, 100, 8), Some(HealthState::Suspect));
+        assert_eq!(
+            usage.record(UsageMetric::Memory, 95, 100, 8),
+            Some(HealthState::Suspect)
+        );
         assert_eq!(usage.record(UsageMetric::Memory, 94, 100, 9), None);
         assert_eq!(usage.memory.since_ms, 8);
-        let message: Vec<_> = usage.unhealthy_metrics().map(|(_, _, message)| message).collect();
+        let message: Vec<_> = usage
+            .unhealthy_metrics()
+            .map(|(_, _, message)| message)
+            .collect();
         assert_eq!(message, ["memory usage at 94%"]);
     }
 

@@ -28,8 +28,14 @@ pub enum MemberStatus {
 }
 
 impl MemberStatus {
-    pub const ALL: [Self; 6] =
-        [Self::AwaitingSetup, Self::Active, Self::Degraded, Self::NoResponse, Self::Draining, Self::Disabled];
+    pub const ALL: [Self; 6] = [
+        Self::AwaitingSetup,
+        Self::Active,
+        Self::Degraded,
+        Self::NoResponse,
+        Self::Draining,
+        Self::Disabled,
+    ];
 
     /// The name shown to users.
     pub const fn as_str(self) -> &'static str {
@@ -132,16 +138,23 @@ impl PeerReachability {
     /// Explains why a member has no tunnel: it has exited, is isolated, or has lost only its connection to
     /// the gateway.
     fn explain_disconnect(self) -> String {
-        let Self { reachable_from, peers_reporting, exit_reports } = self;
+        let Self {
+            reachable_from,
+            peers_reporting,
+            exit_reports,
+        } = self;
         let peers = pluralize(peers_reporting, "peer", "peers");
         if self.has_exited() {
             return format!("process exited (confirmed by {exit_reports} of {peers})");
         }
         match (reachable_from, peers_reporting) {
             (_, 0) => {
-                "not connected to this gateway, and no peers are available to report its status".to_owned()
+                "not connected to this gateway, and no peers are available to report its status"
+                    .to_owned()
             }
-            (0, _) => format!("down or isolated: not connected to this gateway and unreachable from {peers}"),
+            (0, _) => format!(
+                "down or isolated: not connected to this gateway and unreachable from {peers}"
+            ),
             _ => {
                 format!(
                     "running but not connected to this gateway (reachable from {reachable_from} of {peers})"
@@ -156,7 +169,11 @@ impl MemberObservations {
     /// may be connected to another gateway.
     pub(super) fn counts_toward_quorum(&self) -> bool {
         let cannot_vote = [ConditionKind::RaftStopped, ConditionKind::Resynchronizing];
-        if self.tunnels > 0 && cannot_vote.into_iter().any(|kind| self.reported.contains(kind)) {
+        if self.tunnels > 0
+            && cannot_vote
+                .into_iter()
+                .any(|kind| self.reported.contains(kind))
+        {
             false
         } else if self.reachability.peers_reporting > 0 {
             self.reachability.reachable_from > 0
@@ -189,8 +206,10 @@ const DECIDED_BY_GATEWAY: [ConditionKind; 15] = [
 pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
     let mut conditions = ConditionSet::default();
     if observed.tunnels > 0 {
-        let reported =
-            observed.reported.iter().filter(|condition| !DECIDED_BY_GATEWAY.contains(&condition.kind));
+        let reported = observed
+            .reported
+            .iter()
+            .filter(|condition| !DECIDED_BY_GATEWAY.contains(&condition.kind));
         conditions.extend(reported.cloned());
     }
     conditions.set(ConditionKind::Cloned, observed.cloned.then_some(""));
@@ -233,8 +252,16 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
     };
     let explains_status =
         |condition: &&Condition| condition.kind.severity() > Severity::Info || !status.is_serving();
-    let reasons: Vec<_> = conditions.iter().filter(explains_status).map(short_reason).collect();
-    MemberAssessment { status, reason: reasons.join(", "), conditions }
+    let reasons: Vec<_> = conditions
+        .iter()
+        .filter(explains_status)
+        .map(short_reason)
+        .collect();
+    MemberAssessment {
+        status,
+        reason: reasons.join(", "),
+        conditions,
+    }
 }
 
 /// Returns the status and the main condition of a member that gets no new sessions.
@@ -250,29 +277,55 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
     let peers = observed.reachability;
     let is_gone = !is_connected && !observed.in_drill && peers.reachable_from <= peers.exit_reports;
     if let Some(successor) = observed.successor.filter(|_| is_gone) {
-        let kind = if observed.is_removal_automatic { BeingReplaced } else { Replaced };
+        let kind = if observed.is_removal_automatic {
+            BeingReplaced
+        } else {
+            Replaced
+        };
         return with(MemberStatus::NoResponse, kind, &successor.to_string());
     }
-    if let Some(pause) = observed.reported.get(ConditionKind::Paused).filter(|_| is_connected) {
+    if let Some(pause) = observed
+        .reported
+        .get(ConditionKind::Paused)
+        .filter(|_| is_connected)
+    {
         return Some((MemberStatus::Disabled, pause.clone()));
     }
     match observed.admin_state {
-        None if is_connected => with(MemberStatus::AwaitingSetup, NotJoined, "connected to the gateway"),
-        None => with(MemberStatus::AwaitingSetup, NoTunnel, "has not joined its group yet"),
+        None if is_connected => with(
+            MemberStatus::AwaitingSetup,
+            NotJoined,
+            "connected to the gateway",
+        ),
+        None => with(
+            MemberStatus::AwaitingSetup,
+            NoTunnel,
+            "has not joined its group yet",
+        ),
         Some(MemberAdminState::Disabled) => with(MemberStatus::Disabled, Disabled, ""),
         Some(MemberAdminState::Draining) => with(MemberStatus::Draining, Drained, ""),
-        Some(MemberAdminState::Enabled) if observed.in_drill => {
-            with(if is_connected { MemberStatus::Draining } else { MemberStatus::NoResponse }, InDrill, "")
-        }
-        Some(MemberAdminState::Enabled) if !is_connected => {
-            with(MemberStatus::NoResponse, NoTunnel, &peers.explain_disconnect())
-        }
+        Some(MemberAdminState::Enabled) if observed.in_drill => with(
+            if is_connected {
+                MemberStatus::Draining
+            } else {
+                MemberStatus::NoResponse
+            },
+            InDrill,
+            "",
+        ),
+        Some(MemberAdminState::Enabled) if !is_connected => with(
+            MemberStatus::NoResponse,
+            NoTunnel,
+            &peers.explain_disconnect(),
+        ),
         Some(MemberAdminState::Enabled) if observed.draining => {
             with(MemberStatus::Draining, ShuttingDown, "")
         }
-        Some(MemberAdminState::Enabled) if observed.tunnels_serving == 0 => {
-            with(MemberStatus::NoResponse, NoTunnel, "tunnels are not responding")
-        }
+        Some(MemberAdminState::Enabled) if observed.tunnels_serving == 0 => with(
+            MemberStatus::NoResponse,
+            NoTunnel,
+            "tunnels are not responding",
+        ),
         Some(MemberAdminState::Enabled) => None,
     }
 }
@@ -280,7 +333,10 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
 /// Raises the conditions of a serving member that follow from its peers' reports and its own measurements.
 fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionSet) {
     if observed.reachability.is_unreachable() {
-        conditions.raise(ConditionKind::PeersUnreachable, "unreachable from all of its peers");
+        conditions.raise(
+            ConditionKind::PeersUnreachable,
+            "unreachable from all of its peers",
+        );
     } else if observed.health != HealthState::Up {
         let detail = format!("reported as {} by its peers", observed.health.into_str());
         conditions.raise(ConditionKind::PeersUnreachable, &detail);
@@ -293,15 +349,20 @@ fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionS
         );
     }
     // High CPU or disk usage is shown separately, because the member still serves sessions.
-    let exhausted =
-        observed.usage.unhealthy_metrics().filter(|(_, reading, _)| reading.status == HealthState::Down);
+    let exhausted = observed
+        .usage
+        .unhealthy_metrics()
+        .filter(|(_, reading, _)| reading.status == HealthState::Down);
     let exhausted: Vec<String> = exhausted.map(|(_, _, explained)| explained).collect();
     if !exhausted.is_empty() {
         conditions.raise(ConditionKind::HostExhausted, &exhausted.join(", "));
     }
     if observed.revisions_behind > 0 {
         let revisions = u32::try_from(observed.revisions_behind).unwrap_or(u32::MAX);
-        let detail = format!("config is {} behind", pluralize(revisions, "revision", "revisions"));
+        let detail = format!(
+            "config is {} behind",
+            pluralize(revisions, "revision", "revisions")
+        );
         conditions.raise(ConditionKind::ConfigBehind, &detail);
     }
 }
@@ -331,44 +392,92 @@ mod tests {
     };
 
     fn reporting(kind: ConditionKind) -> MemberObservations {
-        MemberObservations { reported: [Condition::new(kind, "")].into_iter().collect(), ..serving_member() }
+        MemberObservations {
+            reported: [Condition::new(kind, "")].into_iter().collect(),
+            ..serving_member()
+        }
     }
 
     fn codes(observed: &MemberObservations) -> Vec<&'static str> {
-        assess_member(observed).conditions.iter().map(|condition| condition.kind.code()).collect()
+        assess_member(observed)
+            .conditions
+            .iter()
+            .map(|condition| condition.kind.code())
+            .collect()
     }
 
     #[test]
     fn only_an_agent_that_nobody_reaches_counts_as_replaced() {
         let successor = Some(AgentId::from_random(2));
-        let gone = MemberObservations { successor, ..disconnected_member() };
+        let gone = MemberObservations {
+            successor,
+            ..disconnected_member()
+        };
         assert_eq!(codes(&gone), ["replaced"]);
         assert_eq!(
-            codes(&MemberObservations { is_removal_automatic: true, ..gone.clone() }),
+            codes(&MemberObservations {
+                is_removal_automatic: true,
+                ..gone.clone()
+            }),
             ["being_replaced"]
         );
-        assert_eq!(codes(&MemberObservations { successor, ..serving_member() }), [""; 0]);
         assert_eq!(
-            codes(&MemberObservations { reachability: reachability(1, 2), ..gone.clone() }),
+            codes(&MemberObservations {
+                successor,
+                ..serving_member()
+            }),
+            [""; 0]
+        );
+        assert_eq!(
+            codes(&MemberObservations {
+                reachability: reachability(1, 2),
+                ..gone.clone()
+            }),
             ["no_tunnel"]
         );
-        assert_eq!(codes(&MemberObservations { in_drill: true, ..gone }), ["in_drill"]);
+        assert_eq!(
+            codes(&MemberObservations {
+                in_drill: true,
+                ..gone
+            }),
+            ["in_drill"]
+        );
     }
 
     #[test]
     fn expired_certificate_explains_a_missing_tunnel() {
         let certificate = CertificateState::Expired(SystemTime::UNIX_EPOCH);
-        let assessed = assess_member(&MemberObservations { certificate, ..disconnected_member() });
+        let assessed = assess_member(&MemberObservations {
+            certificate,
+            ..disconnected_member()
+        });
         assert_eq!(assessed.status, MemberStatus::NoResponse);
-        assert_eq!(assessed.conditions.worst().unwrap().kind, ConditionKind::CertificateExpired);
-        assert!(assessed.reason.starts_with("certificate expired"), "{}", assessed.reason);
+        assert_eq!(
+            assessed.conditions.worst().unwrap().kind,
+            ConditionKind::CertificateExpired
+        );
+        assert!(
+            assessed.reason.starts_with("certificate expired"),
+            "{}",
+            assessed.reason
+        );
     }
 
     #[test]
     fn reports_of_a_disconnected_agent_are_ignored() {
-        let stale = MemberObservations { tunnels: 0, ..reporting(ConditionKind::DiskUnwritable) };
+        let stale = MemberObservations {
+            tunnels: 0,
+            ..reporting(ConditionKind::DiskUnwritable)
+        };
         assert_eq!(codes(&stale), ["no_tunnel"]);
-        assert_eq!(codes(&MemberObservations { revoked: true, cloned: true, ..stale }), ["revoked"]);
+        assert_eq!(
+            codes(&MemberObservations {
+                revoked: true,
+                cloned: true,
+                ..stale
+            }),
+            ["revoked"]
+        );
     }
 
     #[test]
@@ -376,42 +485,106 @@ mod tests {
         let table = [
             (serving_member(), MemberStatus::Active),
             (disconnected_member(), MemberStatus::NoResponse),
-            (MemberObservations { tunnels_serving: 0, ..serving_member() }, MemberStatus::NoResponse),
             (
-                MemberObservations { tunnels_serving: 0, draining: true, ..serving_member() },
+                MemberObservations {
+                    tunnels_serving: 0,
+                    ..serving_member()
+                },
+                MemberStatus::NoResponse,
+            ),
+            (
+                MemberObservations {
+                    tunnels_serving: 0,
+                    draining: true,
+                    ..serving_member()
+                },
                 MemberStatus::Draining,
             ),
             (
-                MemberObservations { admin_state: Some(MemberAdminState::Draining), ..disconnected_member() },
+                MemberObservations {
+                    admin_state: Some(MemberAdminState::Draining),
+                    ..disconnected_member()
+                },
                 MemberStatus::Draining,
             ),
-            (MemberObservations { in_drill: true, ..serving_member() }, MemberStatus::Draining),
-            (MemberObservations { in_drill: true, ..disconnected_member() }, MemberStatus::NoResponse),
             (
-                MemberObservations { admin_state: Some(MemberAdminState::Disabled), ..serving_member() },
+                MemberObservations {
+                    in_drill: true,
+                    ..serving_member()
+                },
+                MemberStatus::Draining,
+            ),
+            (
+                MemberObservations {
+                    in_drill: true,
+                    ..disconnected_member()
+                },
+                MemberStatus::NoResponse,
+            ),
+            (
+                MemberObservations {
+                    admin_state: Some(MemberAdminState::Disabled),
+                    ..serving_member()
+                },
                 MemberStatus::Disabled,
             ),
-            (MemberObservations { admin_state: None, ..serving_member() }, MemberStatus::AwaitingSetup),
-            (MemberObservations { health: HealthState::Suspect, ..serving_member() }, MemberStatus::Degraded),
-            (MemberObservations { revisions_behind: 1, ..serving_member() }, MemberStatus::Degraded),
-            (reporting(ConditionKind::DiskUnwritable), MemberStatus::Degraded),
-            (reporting(ConditionKind::PeerRelayed), MemberStatus::Active),
-            (reporting(ConditionKind::Replaced), MemberStatus::Active),
-            (MemberObservations { cloned: true, ..serving_member() }, MemberStatus::Degraded),
             (
-                MemberObservations { reachability: reachability(0, 2), ..serving_member() },
+                MemberObservations {
+                    admin_state: None,
+                    ..serving_member()
+                },
+                MemberStatus::AwaitingSetup,
+            ),
+            (
+                MemberObservations {
+                    health: HealthState::Suspect,
+                    ..serving_member()
+                },
                 MemberStatus::Degraded,
             ),
             (
-                MemberObservations { reachability: reachability(1, 2), ..serving_member() },
+                MemberObservations {
+                    revisions_behind: 1,
+                    ..serving_member()
+                },
+                MemberStatus::Degraded,
+            ),
+            (
+                reporting(ConditionKind::DiskUnwritable),
+                MemberStatus::Degraded,
+            ),
+            (reporting(ConditionKind::PeerRelayed), MemberStatus::Active),
+            (reporting(ConditionKind::Replaced), MemberStatus::Active),
+            (
+                MemberObservations {
+                    cloned: true,
+                    ..serving_member()
+                },
+                MemberStatus::Degraded,
+            ),
+            (
+                MemberObservations {
+                    reachability: reachability(0, 2),
+                    ..serving_member()
+                },
+                MemberStatus::Degraded,
+            ),
+            (
+                MemberObservations {
+                    reachability: reachability(1, 2),
+                    ..serving_member()
+                },
                 MemberStatus::Active,
             ),
         ];
         for (observed, expected) in table {
             assert_eq!(assess_member(&observed).status, expected, "{observed:?}");
         }
-        let assessed =
-            assess_member(&MemberObservations { resources_down: 2, revisions_behind: 1, ..serving_member() });
+        let assessed = assess_member(&MemberObservations {
+            resources_down: 2,
+            revisions_behind: 1,
+            ..serving_member()
+        });
         assert_eq!(
             assessed.reason,
             "2 resources are unreachable from this agent, config is 1 revision behind"
@@ -421,21 +594,38 @@ mod tests {
     #[test]
     fn disconnected_member_is_distinguished_from_dead_member() {
         let table = [
-            (reachability(0, 0), "no peers are available to report its status"),
+            (
+                reachability(0, 0),
+                "no peers are available to report its status",
+            ),
             (
                 reachability(0, 2),
                 "down or isolated: not connected to this gateway and unreachable from 2 peers",
             ),
             (
-                PeerReachability { exit_reports: 2, ..reachability(2, 2) },
+                PeerReachability {
+                    exit_reports: 2,
+                    ..reachability(2, 2)
+                },
                 "process exited (confirmed by 2 of 2 peers)",
             ),
-            (PeerReachability { exit_reports: 1, ..reachability(1, 2) }, "running but not connected"),
-            (reachability(1, 2), "running but not connected to this gateway (reachable from 1 of 2 peers)"),
+            (
+                PeerReachability {
+                    exit_reports: 1,
+                    ..reachability(1, 2)
+                },
+                "running but not connected",
+            ),
+            (
+                reachability(1, 2),
+                "running but not connected to this gateway (reachable from 1 of 2 peers)",
+            ),
         ];
         for (witness, expected) in table {
-            let assessed =
-                assess_member(&MemberObservations { reachability: witness, ..disconnected_member() });
+            let assessed = assess_member(&MemberObservations {
+                reachability: witness,
+                ..disconnected_member()
+            });
             assert_eq!(assessed.status, MemberStatus::NoResponse);
             assert!(assessed.reason.contains(expected), "{}", assessed.reason);
         }
@@ -450,7 +640,9 @@ mod tests {
     #[test]
     fn exhausted_file_descriptors_degrade_the_member() {
         let mut observed = serving_member();
-        observed.usage.record(UsageMetric::FileDescriptors, 97, 100, 1);
+        observed
+            .usage
+            .record(UsageMetric::FileDescriptors, 97, 100, 1);
         let assessed = assess_member(&observed);
         assert_eq!(
             (assessed.status, assessed.reason.as_str()),
@@ -459,6 +651,10 @@ mod tests {
         let mut busy = serving_member();
         busy.usage.record(UsageMetric::Cpu, 100, 100, 1);
         busy.usage.record(UsageMetric::Disk, 95, 100, 1);
-        assert_eq!(assess_member(&busy).status, MemberStatus::Active, "it does its work");
+        assert_eq!(
+            assess_member(&busy).status,
+            MemberStatus::Active,
+            "it does its work"
+        );
     }
 }

@@ -69,9 +69,13 @@ impl HealthTracker {
         }
         let next = match (result, self.status) {
             (CheckResult::PermanentFail, _) => HealthState::Down,
-            (CheckResult::Fail, _) if self.consecutive_failures >= UNHEALTHY_THRESHOLD => HealthState::Down,
+            (CheckResult::Fail, _) if self.consecutive_failures >= UNHEALTHY_THRESHOLD => {
+                HealthState::Down
+            }
             (CheckResult::Fail, HealthState::Up) => HealthState::Suspect,
-            (CheckResult::Pass, _) if self.consecutive_passes >= self.healthy_threshold => HealthState::Up,
+            (CheckResult::Pass, _) if self.consecutive_passes >= self.healthy_threshold => {
+                HealthState::Up
+            }
             (_, unchanged) => unchanged,
         };
         let before = std::mem::replace(&mut self.status, next);
@@ -80,10 +84,14 @@ impl HealthTracker {
                 self.healthy_threshold = HEALTHY_THRESHOLD;
                 self.recently_recovered = false;
             }
-            (HealthState::Up, HealthState::Suspect | HealthState::Down) if self.recently_recovered => {
+            (HealthState::Up, HealthState::Suspect | HealthState::Down)
+                if self.recently_recovered =>
+            {
                 self.healthy_threshold = (self.healthy_threshold * 2).min(MAX_HEALTHY_THRESHOLD);
             }
-            (HealthState::Suspect | HealthState::Down, HealthState::Up) => self.recently_recovered = true,
+            (HealthState::Suspect | HealthState::Down, HealthState::Up) => {
+                self.recently_recovered = true
+            }
             _ => {}
         }
         (before != next).then_some(next)
@@ -109,7 +117,9 @@ mod tests {
 
     fn status_after(results: &[CheckResult]) -> HealthState {
         let mut tracker = HealthTracker::default();
-        results.iter().for_each(|result| _ = tracker.record_check(*result));
+        results
+            .iter()
+            .for_each(|result| _ = tracker.record_check(*result));
         tracker.status()
     }
 
@@ -120,7 +130,10 @@ mod tests {
         assert_eq!(status_after(&[Fail, Fail]), HealthState::Suspect);
         assert_eq!(status_after(&[Fail, Fail, Fail]), HealthState::Down);
         assert_eq!(status_after(&[Fail, Fail, Fail, Pass]), HealthState::Down);
-        assert_eq!(status_after(&[Fail, Fail, Fail, Pass, Pass]), HealthState::Up);
+        assert_eq!(
+            status_after(&[Fail, Fail, Fail, Pass, Pass]),
+            HealthState::Up
+        );
         assert_eq!(status_after(&[Fail, Pass]), HealthState::Suspect);
         assert_eq!(status_after(&[Fail, Pass, Pass]), HealthState::Up);
     }
@@ -128,14 +141,18 @@ mod tests {
     #[test]
     fn permanent_failure_is_down_immediately() {
         assert_eq!(status_after(&[PermanentFail]), HealthState::Down);
-        assert_eq!(status_after(&[Pass, PermanentFail, Pass]), HealthState::Down);
+        assert_eq!(
+            status_after(&[Pass, PermanentFail, Pass]),
+            HealthState::Down
+        );
     }
 
     #[test]
     fn only_status_changes_are_returned() {
         let mut tracker = HealthTracker::default();
-        let changes: Vec<_> =
-            [Pass, Fail, Fail, Fail, Fail, Pass, Pass].map(|result| tracker.record_check(result)).into();
+        let changes: Vec<_> = [Pass, Fail, Fail, Fail, Fail, Pass, Pass]
+            .map(|result| tracker.record_check(result))
+            .into();
         let suspect = Some(HealthState::Suspect);
         let down = Some(HealthState::Down);
         let up = Some(HealthState::Up);
@@ -155,14 +172,24 @@ mod tests {
     fn bursty_failures_settle_as_down() {
         let mut tracker = HealthTracker::default();
         let changes = (0..1_000).map(|round| [Fail, Fail, Fail, Pass, Pass, Pass, Pass][round % 7]);
-        let changes = changes.filter(|result| tracker.record_check(*result).is_some()).count();
+        let changes = changes
+            .filter(|result| tracker.record_check(*result).is_some())
+            .count();
         assert!(changes <= 9, "{changes} changes");
         assert_eq!(tracker.status(), HealthState::Down);
-        let until_up = (1..).find(|_| tracker.record_check(Pass) == Some(HealthState::Up)).unwrap();
+        let until_up = (1..)
+            .find(|_| tracker.record_check(Pass) == Some(HealthState::Up))
+            .unwrap();
         assert!(until_up <= MAX_HEALTHY_THRESHOLD, "{until_up}");
         (0..STABLE_THRESHOLD).for_each(|_| _ = tracker.record_check(Pass));
-        let again: Vec<_> = [Fail, Fail, Fail, Pass, Pass].map(|result| tracker.record_check(result)).into();
-        assert_eq!(again[4], Some(HealthState::Up), "calm for long enough, it is trusted as before");
+        let again: Vec<_> = [Fail, Fail, Fail, Pass, Pass]
+            .map(|result| tracker.record_check(result))
+            .into();
+        assert_eq!(
+            again[4],
+            Some(HealthState::Up),
+            "calm for long enough, it is trusted as before"
+        );
     }
 
     proptest! {

@@ -28,7 +28,8 @@ pub const DEVICE_PORTS: [(u16, &str); 6] = [
 pub const RECENT_DATA_WINDOW: Duration = Duration::from_secs(10);
 
 /// The end of every [`device_warning`].
-pub const DEVICE_ADVICE: &str = "turn off the resource's health check if other clients use the device";
+pub const DEVICE_ADVICE: &str =
+    "turn off the resource's health check if other clients use the device";
 
 /// Returns whether `port` is one of [`DEVICE_PORTS`].
 pub fn is_device_port(port: u16) -> bool {
@@ -42,7 +43,9 @@ fn is_recent(at: Option<Instant>, now: Instant) -> bool {
 /// Returns a warning if health checks could harm one of the resource's targets.
 pub fn device_warning(resource: &Resource) -> Option<String> {
     let device = |port| DEVICE_PORTS.into_iter().find(|(known, _)| *known == port);
-    let (port, protocol) = resource.targets().find_map(|target| device(target.port()))?;
+    let (port, protocol) = resource
+        .targets()
+        .find_map(|target| device(target.port()))?;
     (resource.probe != HealthCheckMode::Off).then(|| {
         format!(
             "port {port} ({protocol}) often belongs to an embedded device with few connection slots, and a \
@@ -96,7 +99,10 @@ pub struct TargetUsage {
 impl TargetUsage {
     /// Creates the state of an unused target on `port`.
     pub fn new(port: u16) -> Self {
-        Self { is_device: is_device_port(port), ..Self::default() }
+        Self {
+            is_device: is_device_port(port),
+            ..Self::default()
+        }
     }
 
     /// Records that the target has accepted a session's connection.
@@ -130,22 +136,35 @@ impl TargetUsage {
     /// Begins a check, or returns `None` if a session counts as one. `others` is the highest occupancy that
     /// another agent reports.
     pub fn begin_check(&self, others: Option<Occupancy>) -> Option<CheckStart> {
-        let is_covered = if self.sessions > 0 { self.is_device } else { others == Some(Occupancy::Full) };
+        let is_covered = if self.sessions > 0 {
+            self.is_device
+        } else {
+            others == Some(Occupancy::Full)
+        };
         (!is_covered).then(|| self.begin_protocol_check())
     }
 
     /// Begins a check that also tests secrets, TLS or a login, which no session can replace.
     pub const fn begin_protocol_check(&self) -> CheckStart {
-        CheckStart { sessions: self.sessions, opened: self.opened }
+        CheckStart {
+            sessions: self.sessions,
+            opened: self.opened,
+        }
     }
 
     /// Records that the target answered the check that began at `start`.
     pub fn record_pass(&mut self, start: CheckStart) {
         self.is_full = false;
         // A new session may have taken the slot after the check had found it free.
-        let throughout = if self.opened == start.opened { self.sessions } else { 0 };
-        self.most_sessions_at_pass =
-            self.most_sessions_at_pass.max(throughout).max(start.sessions.saturating_sub(1));
+        let throughout = if self.opened == start.opened {
+            self.sessions
+        } else {
+            0
+        };
+        self.most_sessions_at_pass = self
+            .most_sessions_at_pass
+            .max(throughout)
+            .max(start.sessions.saturating_sub(1));
     }
 
     /// Records that a protocol check was refused or timed out. Returns whether the target is merely full: it
@@ -186,7 +205,11 @@ mod tests {
 
     use super::*;
 
-    fn fail(usage: &mut TargetUsage, others: Option<Occupancy>, now: Instant) -> FailedCheckMeaning {
+    fn fail(
+        usage: &mut TargetUsage,
+        others: Option<Occupancy>,
+        now: Instant,
+    ) -> FailedCheckMeaning {
         usage.record_failure(usage.begin_check(None).unwrap(), others, now)
     }
 
@@ -195,9 +218,17 @@ mod tests {
         let mut holder = TargetUsage::new(502);
         let other = TargetUsage::new(502);
         holder.record_open(Instant::now());
-        assert_eq!([holder.begin_check(None), other.begin_check(holder.occupancy())], [None; 2]);
+        assert_eq!(
+            [
+                holder.begin_check(None),
+                other.begin_check(holder.occupancy())
+            ],
+            [None; 2]
+        );
         holder.record_close();
-        assert!(holder.begin_check(None).is_some() && other.begin_check(holder.occupancy()).is_some());
+        assert!(
+            holder.begin_check(None).is_some() && other.begin_check(holder.occupancy()).is_some()
+        );
     }
 
     #[test]
@@ -212,7 +243,10 @@ mod tests {
         assert_eq!(other.begin_check(holder.occupancy()), None);
         holder.record_close();
         assert_eq!(
-            [fail(&mut holder, None, idle), fail(&mut other, holder.occupancy(), idle)],
+            [
+                fail(&mut holder, None, idle),
+                fail(&mut other, holder.occupancy(), idle)
+            ],
             [Unreachable; 2]
         );
     }
@@ -230,7 +264,11 @@ mod tests {
             "a firewall blocks the other agent"
         );
         let later = now + RECENT_DATA_WINDOW * 2;
-        assert_eq!(fail(&mut holder, None, later), Unreachable, "the session is idle");
+        assert_eq!(
+            fail(&mut holder, None, later),
+            Unreachable,
+            "the session is idle"
+        );
         holder.record_data(later);
         assert_eq!(fail(&mut holder, None, later), Occupied);
         holder.record_pass(holder.begin_check(None).unwrap());
@@ -255,25 +293,52 @@ mod tests {
         let mut usage = TargetUsage::new(80);
         let now = Instant::now();
         usage.record_open(now);
-        assert!(!usage.record_protocol_failure(Some(Occupancy::InUse), now), "nothing has arrived yet");
+        assert!(
+            !usage.record_protocol_failure(Some(Occupancy::InUse), now),
+            "nothing has arrived yet"
+        );
         usage.record_data(now);
         assert!(usage.record_protocol_failure(None, now));
-        assert!(TargetUsage::new(80).record_protocol_failure(usage.occupancy(), now), "another agent");
-        assert!(!usage.record_protocol_failure(None, now + RECENT_DATA_WINDOW * 2), "the session is idle");
+        assert!(
+            TargetUsage::new(80).record_protocol_failure(usage.occupancy(), now),
+            "another agent"
+        );
+        assert!(
+            !usage.record_protocol_failure(None, now + RECENT_DATA_WINDOW * 2),
+            "the session is idle"
+        );
         usage.record_pass(usage.begin_protocol_check());
-        assert!(!usage.record_protocol_failure(None, now), "the server is shutting down");
+        assert!(
+            !usage.record_protocol_failure(None, now),
+            "the server is shutting down"
+        );
         usage.record_open(now);
-        assert!(usage.record_protocol_failure(None, now), "the second session has taken the last slot");
+        assert!(
+            usage.record_protocol_failure(None, now),
+            "the second session has taken the last slot"
+        );
     }
 
     #[test]
     fn device_ports_get_a_warning_unless_checks_are_off() {
-        let resource = |target: &str, probe| Resource { probe, ..Resource::new(target.parse().unwrap()) };
+        let resource = |target: &str, probe| Resource {
+            probe,
+            ..Resource::new(target.parse().unwrap())
+        };
         for (port, _) in DEVICE_PORTS {
             let target = format!("plc:{port}");
-            assert!(device_warning(&resource(&target, HealthCheckMode::AgentDefault)).is_some(), "{port}");
-            assert_eq!(device_warning(&resource(&target, HealthCheckMode::Off)), None);
+            assert!(
+                device_warning(&resource(&target, HealthCheckMode::AgentDefault)).is_some(),
+                "{port}"
+            );
+            assert_eq!(
+                device_warning(&resource(&target, HealthCheckMode::Off)),
+                None
+            );
         }
-        assert_eq!(device_warning(&resource("db:5432", HealthCheckMode::AgentDefault)), None);
+        assert_eq!(
+            device_warning(&resource("db:5432", HealthCheckMode::AgentDefault)),
+            None
+        );
     }
 }

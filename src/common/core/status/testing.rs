@@ -14,9 +14,17 @@ pub(super) fn serving_member() -> MemberObservations {
 }
 
 pub(super) fn disconnected_member() -> MemberObservations {
-    MemberObservations { tunnels_serving: 0, tunnels: 0, ..serving_member() }
+    MemberObservations {
+        tunnels_serving: 0,
+        tunnels: 0,
+        ..serving_member()
+    }
 }
 
 pub(super) fn reachability(reachable_from: u32, peers_reporting: u32) -> PeerReachability {
-    PeerReachability { reachable_from, peers_reporting, exit_reports: 0 }
+    PeerReachability {
+        reachable_from,
+        peers_reporting,
+        exit_reports: 0,
+    }
 }

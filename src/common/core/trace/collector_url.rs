@@ -36,7 +36,10 @@ impl CollectorUrl {
     /// Whether the host is `localhost` or a loopback address.
     pub fn is_loopback(&self) -> bool {
         let host = self.target.host();
-        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+        host == "localhost"
+            || host
+                .parse::<IpAddr>()
+                .is_ok_and(|address| address.is_loopback())
     }
 }
 
@@ -44,25 +47,33 @@ impl FromStr for CollectorUrl {
     type Err = CollectorUrlError;
 
     fn from_str(text: &str) -> Result<Self, CollectorUrlError> {
-        let (is_tls, authority) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
-            (Some(authority), _) => (true, authority),
-            (None, Some(authority)) => (false, authority),
-            (None, None) => return Err(CollectorUrlError),
-        };
+        let (is_tls, authority) =
+            match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
+                (Some(authority), _) => (true, authority),
+                (None, Some(authority)) => (false, authority),
+                (None, None) => return Err(CollectorUrlError),
+            };
         let authority = authority.strip_suffix('/').unwrap_or(authority);
         let bare = authority
             .strip_prefix('[')
             .and_then(|authority| authority.strip_suffix(']'))
             .unwrap_or(authority);
-        let target =
-            authority.parse().or_else(|_| Target::new(bare, DEFAULT_PORT)).map_err(|_| CollectorUrlError)?;
+        let target = authority
+            .parse()
+            .or_else(|_| Target::new(bare, DEFAULT_PORT))
+            .map_err(|_| CollectorUrlError)?;
         Ok(Self { target, is_tls })
     }
 }
 
 impl fmt::Display for CollectorUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", if self.is_tls { "https" } else { "http" }, self.target)
+        write!(
+            f,
+            "{}://{}",
+            if self.is_tls { "https" } else { "http" },
+            self.target
+        )
     }
 }
 

@@ -49,7 +49,9 @@ impl FromStr for TraceId {
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(invalid());
         }
-        u128::from_str_radix(text, 16).map(|number| Self(number.to_be_bytes())).map_err(|_| invalid())
+        u128::from_str_radix(text, 16)
+            .map(|number| Self(number.to_be_bytes()))
+            .map_err(|_| invalid())
     }
 }
 
@@ -78,7 +80,11 @@ impl SpanId {
     /// Returns the span ID of an attempt to open a session that was never sent, because the tunnel had
     /// closed. `record` identifies the session's routing record, and `position` the attempt within it.
     pub fn for_unsent_attempt(trace: TraceId, gateway: u64, record: u64, position: u64) -> Self {
-        Self::derive(SpanIdDomain::UnsentAttempt, trace, [gateway, record ^ position.rotate_left(56)])
+        Self::derive(
+            SpanIdDomain::UnsentAttempt,
+            trace,
+            [gateway, record ^ position.rotate_left(56)],
+        )
     }
 
     /// Given the span ID of an attempt to open a session, returns the ID of the child span on the receiving
@@ -101,7 +107,9 @@ impl SpanId {
     fn derive(role: SpanIdDomain, trace: TraceId, words: [u64; 2]) -> Self {
         let (high, low_half) = trace.halves();
         let all = [role as u64, high, low_half].into_iter().chain(words);
-        let mixed = all.fold(0, |sum: u64, word| splitmix64(sum.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word));
+        let mixed = all.fold(0, |sum: u64, word| {
+            splitmix64(sum.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word)
+        });
         Self::from_u64(mixed)
     }
 
@@ -124,9 +132,13 @@ mod tests {
         assert_eq!(text, "0102030405060708090a0b0c0d0e0f10");
         assert_eq!(text.parse(), Ok(TRACE));
         assert_eq!(text.to_uppercase().parse(), Ok(TRACE));
-        for invalid in
-            ["", "7", &text[1..], "+102030405060708090a0b0c0d0e0f10", "g102030405060708090a0b0c0d0e0f10"]
-        {
+        for invalid in [
+            "",
+            "7",
+            &text[1..],
+            "+102030405060708090a0b0c0d0e0f10",
+            "g102030405060708090a0b0c0d0e0f10",
+        ] {
             assert!(invalid.parse::<TraceId>().is_err(), "{invalid}");
         }
     }
@@ -137,7 +149,12 @@ mod tests {
         let attempt = SpanId::for_attempt(TRACE, 7, 42);
         assert_eq!(hex(SpanId::root(TRACE)), "090a0b0c0d0e0f10");
         assert_eq!(
-            [attempt, attempt.server_span(TRACE), attempt.server_span(TRACE).dial_span(TRACE)].map(hex),
+            [
+                attempt,
+                attempt.server_span(TRACE),
+                attempt.server_span(TRACE).dial_span(TRACE)
+            ]
+            .map(hex),
             ["d49ba75367517485", "2e1e92fa5787b0f7", "91ce6acb16729cf5"]
         );
     }
@@ -145,11 +162,17 @@ mod tests {
     #[test]
     fn span_ids_are_unique_within_a_trace() {
         let mut seen = HashSet::from([SpanId::root(TRACE)]);
-        for (gateway, number) in (1..40).flat_map(|gateway| (0..250).map(move |number| (gateway, number))) {
+        for (gateway, number) in
+            (1..40).flat_map(|gateway| (0..250).map(move |number| (gateway, number)))
+        {
             let attempt = SpanId::for_attempt(TRACE, gateway, number);
             let server = attempt.server_span(TRACE);
-            let others = (0..3).map(|position| SpanId::for_unsent_attempt(TRACE, gateway, number, position));
-            for id in [attempt, server, server.dial_span(TRACE)].into_iter().chain(others) {
+            let others =
+                (0..3).map(|position| SpanId::for_unsent_attempt(TRACE, gateway, number, position));
+            for id in [attempt, server, server.dial_span(TRACE)]
+                .into_iter()
+                .chain(others)
+            {
                 assert!(seen.insert(id), "{gateway} {number}");
             }
         }
@@ -157,6 +180,9 @@ mod tests {
 
     #[test]
     fn span_id_is_never_zero() {
-        assert_eq!(SpanId::root(TraceId([0; 16])).to_bytes(), [0, 0, 0, 0, 0, 0, 0, 1]);
+        assert_eq!(
+            SpanId::root(TraceId([0; 16])).to_bytes(),
+            [0, 0, 0, 0, 0, 0, 0, 1]
+        );
     }
 }

@@ -50,7 +50,8 @@ impl Default for OtlpConfig {
 /// Implemented by hand to omit header values, which may be secrets.
 impl fmt::Debug for OtlpHeaderOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OtlpHeaderOverrides").finish_non_exhaustive()
+        f.debug_struct("OtlpHeaderOverrides")
+            .finish_non_exhaustive()
     }
 }
 
@@ -63,19 +64,26 @@ impl OtlpConfig {
         overrides: &OtlpHeaderOverrides,
         check_ca_file: TextCheck,
     ) {
-        let flags = overrides.flags.iter().map(|text| OtlpHeader::from_command_line(text));
+        let flags = overrides
+            .flags
+            .iter()
+            .map(|text| OtlpHeader::from_command_line(text));
         let flags = valid_headers(root, "--otlp-header", flags);
-        let environment = OtlpHeader::from_environment(overrides.environment.as_deref().unwrap_or_default());
+        let environment =
+            OtlpHeader::from_environment(overrides.environment.as_deref().unwrap_or_default());
         let environment = valid_headers(root, "WARREN_OTLP_HEADERS", environment);
-        if let Some(headers) = [flags, environment].into_iter().find(|headers| !headers.is_empty()) {
+        if let Some(headers) = [flags, environment]
+            .into_iter()
+            .find(|headers| !headers.is_empty())
+        {
             self.headers = headers;
         }
         let has_endpoint = root.has("otlp.endpoint");
         let problem = self.ca.as_ref().and_then(|path| match &self.endpoint {
             None if !has_endpoint => Some("requires otlp.endpoint to be set".to_owned()),
-            Some(url) if !url.is_tls() => {
-                Some(format!("requires an https:// collector URL, but otlp.endpoint is {url}"))
-            }
+            Some(url) if !url.is_tls() => Some(format!(
+                "requires an https:// collector URL, but otlp.endpoint is {url}"
+            )),
             _ => check_ca_file(&path.to_string_lossy()).err(),
         });
         if let Some(problem) = problem {
@@ -86,7 +94,10 @@ impl OtlpConfig {
         }
         for (index, header) in self.headers.iter().enumerate() {
             let name = header.name();
-            if self.headers[..index].iter().any(|other| other.name() == name) {
+            if self.headers[..index]
+                .iter()
+                .any(|other| other.name() == name)
+            {
                 root.report("otlp.headers", format!("duplicate header `{name}`"));
             }
         }
@@ -127,7 +138,11 @@ mod tests {
 
     /// Simulates a machine with one CA file.
     fn check_ca_file(path: &str) -> Result<(), String> {
-        if path == "ca.pem" { Ok(()) } else { Err(format!("failed to read `{path}`")) }
+        if path == "ca.pem" {
+            Ok(())
+        } else {
+            Err(format!("failed to read `{path}`"))
+        }
     }
 
     fn read(text: &str, overrides: &OtlpHeaderOverrides) -> Result<OtlpConfig, ConfigError> {
@@ -143,7 +158,11 @@ mod tests {
     }
 
     fn error_paths(error: &ConfigError) -> Vec<&str> {
-        error.problems.iter().map(|problem| problem.path.as_str()).collect()
+        error
+            .problems
+            .iter()
+            .map(|problem| problem.path.as_str())
+            .collect()
     }
 
     #[test]
@@ -166,7 +185,10 @@ mod tests {
             ..OtlpHeaderOverrides::default()
         };
         let names = |otlp: &OtlpConfig| {
-            otlp.headers.iter().map(|header| header.name().to_owned()).collect::<Vec<_>>()
+            otlp.headers
+                .iter()
+                .map(|header| header.name().to_owned())
+                .collect::<Vec<_>>()
         };
         assert_eq!(names(&read(file, &overrides).unwrap()), ["of", "and"]);
         overrides.flags = vec!["of-flag=@token".into()];
@@ -175,30 +197,64 @@ mod tests {
         overrides.flags = vec![String::from("of-flag=hush")];
         overrides.environment = Some("Of=hush".into());
         let error = read("{endpoint: 'http://file', headers: [Of=hush]}", &overrides).unwrap_err();
-        let paths = ["otlp.headers[0]", "--otlp-header[0]", "WARREN_OTLP_HEADERS[0]"];
+        let paths = [
+            "otlp.headers[0]",
+            "--otlp-header[0]",
+            "WARREN_OTLP_HEADERS[0]",
+        ];
         assert_eq!(error_paths(&error), paths, "{error}");
-        assert!(!format!("{error} {overrides:?}").contains("hush"), "{error}");
+        assert!(
+            !format!("{error} {overrides:?}").contains("hush"),
+            "{error}"
+        );
     }
 
     #[test]
     fn all_errors_are_reported_at_once() {
         for (text, expected) in [
-            ("{endpoint: 'http://otel', ca: ca.pem}", "otlp.ca: requires an https:// collector"),
-            ("{endpoint: 'https://otel', ca: none.pem}", "otlp.ca: failed to read `none.pem`"),
+            (
+                "{endpoint: 'http://otel', ca: ca.pem}",
+                "otlp.ca: requires an https:// collector",
+            ),
+            (
+                "{endpoint: 'https://otel', ca: none.pem}",
+                "otlp.ca: failed to read `none.pem`",
+            ),
             ("{ca: ca.pem}", "otlp.ca: requires otlp.endpoint"),
             ("{headers: [a=b]}", "otlp.headers: requires otlp.endpoint"),
-            ("{endpoint: 'http://otel', headers: [a=b, a=c]}", "otlp.headers: duplicate header `a`"),
-            ("{endpoint: 'http://otel', headers: {a: hush}}", "otlp.headers: expected a list"),
-            ("{endpoint: 'http://otel', cas: ca.pem}", "otlp.cas: unknown key, did you mean `ca`?"),
+            (
+                "{endpoint: 'http://otel', headers: [a=b, a=c]}",
+                "otlp.headers: duplicate header `a`",
+            ),
+            (
+                "{endpoint: 'http://otel', headers: {a: hush}}",
+                "otlp.headers: expected a list",
+            ),
+            (
+                "{endpoint: 'http://otel', cas: ca.pem}",
+                "otlp.cas: unknown key, did you mean `ca`?",
+            ),
         ] {
             let error = parse_file(text).unwrap_err().to_string();
-            assert!(error.contains("1 error\n") && error.contains(expected), "{error}");
+            assert!(
+                error.contains("1 error\n") && error.contains(expected),
+                "{error}"
+            );
             assert!(!error.contains("hush"), "{error}");
         }
         let error =
-            parse_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}").unwrap_err();
+            parse_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}")
+                .unwrap_err();
         // A missing header file is not an error here, because it is read only when spans are exported.
-        assert_eq!(error_paths(&error), ["otlp.endpoint", "otlp.sample_ratio", "otlp.headers[0]", "otlp.ca"]);
+        assert_eq!(
+            error_paths(&error),
+            [
+                "otlp.endpoint",
+                "otlp.sample_ratio",
+                "otlp.headers[0]",
+                "otlp.ca"
+            ]
+        );
     }
 
     #[test]
@@ -215,7 +271,11 @@ mod tests {
             let otlp = parse_file(&format!("{{endpoint: '{url}', headers: [a=b]}}")).unwrap();
             assert_eq!(otlp.sends_headers_unencrypted(), exposes, "{url}");
             assert!(
-                !OtlpConfig { headers: Vec::new(), ..otlp }.sends_headers_unencrypted(),
+                !OtlpConfig {
+                    headers: Vec::new(),
+                    ..otlp
+                }
+                .sends_headers_unencrypted(),
                 "there is nothing to expose"
             );
         }

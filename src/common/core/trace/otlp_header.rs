@@ -94,16 +94,18 @@ impl OtlpHeader {
 
     /// Reads headers separated by commas, with percent-encoded values, as in OpenTelemetry's own variables.
     pub fn from_environment(text: &str) -> impl Iterator<Item = Result<Self, OtlpHeaderError>> {
-        text.split(',').filter(|one| !one.trim().is_empty()).map(|one| {
-            let (name, value) = split_name_and_value(one)?;
-            match value.strip_prefix('@') {
-                Some(path) => Self::from_file(name, path),
-                None => match percent_decode(value) {
-                    Some(value) => Self::from_literal(name, &value),
-                    None => Err(OtlpHeaderError::Encoding(name)),
-                },
-            }
-        })
+        text.split(',')
+            .filter(|one| !one.trim().is_empty())
+            .map(|one| {
+                let (name, value) = split_name_and_value(one)?;
+                match value.strip_prefix('@') {
+                    Some(path) => Self::from_file(name, path),
+                    None => match percent_decode(value) {
+                        Some(value) => Self::from_literal(name, &value),
+                        None => Err(OtlpHeaderError::Encoding(name)),
+                    },
+                }
+            })
     }
 
     /// The lowercase name, which is never one that gRPC reserves.
@@ -124,7 +126,10 @@ impl OtlpHeader {
     /// # Errors
     ///
     /// Fails if the file is unreadable, or its content is not one line of visible ASCII of at most 8 KiB.
-    pub fn value(&self, read: impl FnOnce(&Path) -> io::Result<String>) -> Result<String, OtlpHeaderError> {
+    pub fn value(
+        &self,
+        read: impl FnOnce(&Path) -> io::Result<String>,
+    ) -> Result<String, OtlpHeaderError> {
         match &self.value {
             HeaderSource::Text(text) => Ok(text.clone()),
             HeaderSource::File(path) => {
@@ -142,7 +147,10 @@ impl OtlpHeader {
         if path.is_empty() {
             return Err(OtlpHeaderError::Empty(name));
         }
-        Ok(Self { name, value: HeaderSource::File(PathBuf::from(path)) })
+        Ok(Self {
+            name,
+            value: HeaderSource::File(PathBuf::from(path)),
+        })
     }
 
     fn from_literal(name: String, text: &str) -> Result<Self, OtlpHeaderError> {
@@ -180,7 +188,8 @@ fn split_name_and_value(text: &str) -> Result<(String, &str), OtlpHeaderError> {
         return Err(OtlpHeaderError::Pseudo);
     }
     // Stricter than HTTP/2, so that a base64 secret given without a name is not mistaken for one.
-    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
+    let is_valid =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_valid) {
         return Err(OtlpHeaderError::Name);
     }
@@ -209,7 +218,9 @@ fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        let digits = part
+            .get(..2)
+            .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
         bytes.push(u8::from_str_radix(digits, 16).ok()?);
         bytes.extend(&part.as_bytes()[2..]);
     }
@@ -221,13 +232,18 @@ mod tests {
     use super::*;
 
     fn value(header: &OtlpHeader) -> String {
-        header.value(|path| panic!("`{}` is not to be read", path.display())).unwrap()
+        header
+            .value(|path| panic!("`{}` is not to be read", path.display()))
+            .unwrap()
     }
 
     #[test]
     fn config_accepts_a_literal_value_or_a_file() {
         let given: OtlpHeader = "authorization = Bearer hush ".parse().unwrap();
-        assert_eq!((given.name(), &*value(&given), given.file()), ("authorization", "Bearer hush", None));
+        assert_eq!(
+            (given.name(), &*value(&given), given.file()),
+            ("authorization", "Bearer hush", None)
+        );
         let from_file: OtlpHeader = "x-api-key=@/run/key".parse().unwrap();
         assert_eq!(from_file.file(), Some(Path::new("/run/key")));
         assert_eq!(
@@ -235,26 +251,38 @@ mod tests {
             "a=b",
             "without what is around it"
         );
-        assert_eq!(format!("{given:?} {from_file:?}"), "Header(authorization=…) Header(x-api-key=@/run/key)");
+        assert_eq!(
+            format!("{given:?} {from_file:?}"),
+            "Header(authorization=…) Header(x-api-key=@/run/key)"
+        );
     }
 
     #[test]
     fn command_line_accepts_only_files() {
         let from_file = OtlpHeader::from_command_line("authorization=@token").unwrap();
         assert_eq!(from_file.file(), Some(Path::new("token")));
-        let error = OtlpHeader::from_command_line("authorization=Bearer hush").unwrap_err().to_string();
-        assert!(error.contains("authorization=@FILE") && !error.contains("hush"), "{error}");
+        let error = OtlpHeader::from_command_line("authorization=Bearer hush")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("authorization=@FILE") && !error.contains("hush"),
+            "{error}"
+        );
     }
 
     #[test]
     fn environment_accepts_a_percent_encoded_list() {
         let read = |text| OtlpHeader::from_environment(text).collect::<Result<Vec<_>, _>>();
-        let headers = read("authorization=Basic%20aHVzaA==, x-scope=a%2Cb%25,x-key=@/run/k%20y,,").unwrap();
+        let headers =
+            read("authorization=Basic%20aHVzaA==, x-scope=a%2Cb%25,x-key=@/run/k%20y,,").unwrap();
         let values = headers.iter().take(2).map(value).collect::<Vec<_>>();
         assert_eq!(values, ["Basic aHVzaA==", "a,b%"]);
         assert_eq!(headers[2].file(), Some(Path::new("/run/k%20y")));
         for text in ["a=100%", "a=%2", "a=%+1", "a=%zz", "a=%ff", "a=%é"] {
-            assert!(matches!(read(text), Err(OtlpHeaderError::Encoding(name)) if name == "a"), "{text}");
+            assert!(
+                matches!(read(text), Err(OtlpHeaderError::Encoding(name)) if name == "a"),
+                "{text}"
+            );
         }
         assert!(
             matches!(read("a=x%0d%0ab: y"), Err(OtlpHeaderError::InvalidValue(_))),
@@ -277,22 +305,46 @@ mod tests {
             ("trace-bin=hush", "`trace-bin`"),
             ("authorization=", "`authorization` has no value"),
             ("authorization=@", "`authorization` has no value"),
-            ("authorization=hush\nx: y", "`authorization` must be a single line"),
-            ("authorization=hüsh", "`authorization` must be a single line"),
+            (
+                "authorization=hush\nx: y",
+                "`authorization` must be a single line",
+            ),
+            (
+                "authorization=hüsh",
+                "`authorization` must be a single line",
+            ),
         ] {
             let error = text.parse::<OtlpHeader>().unwrap_err().to_string();
-            assert!(error.contains(reason) && !error.contains("hush"), "{text:?}: {error}");
+            assert!(
+                error.contains(reason) && !error.contains("hush"),
+                "{text:?}: {error}"
+            );
         }
         let long = format!("authorization={}", "h".repeat(MAX_VALUE_LEN + 1));
-        assert!(matches!(long.parse::<OtlpHeader>(), Err(OtlpHeaderError::InvalidValue(_))));
+        assert!(matches!(
+            long.parse::<OtlpHeader>(),
+            Err(OtlpHeaderError::InvalidValue(_))
+        ));
     }
 
     #[test]
     fn unreadable_or_empty_file_is_an_error() {
         let from_file: OtlpHeader = "authorization=@/run/token".parse().unwrap();
-        let error = from_file.value(|_| Err(io::ErrorKind::NotFound.into())).unwrap_err().to_string();
-        assert_eq!(error, "failed to read the value of header `authorization` from `/run/token`");
-        assert!(matches!(from_file.value(|_| Ok(" \n".to_owned())), Err(OtlpHeaderError::Empty(_))));
-        assert!(matches!(from_file.value(|_| Ok("a\nb".to_owned())), Err(OtlpHeaderError::InvalidValue(_))));
+        let error = from_file
+            .value(|_| Err(io::ErrorKind::NotFound.into()))
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            error,
+            "failed to read the value of header `authorization` from `/run/token`"
+        );
+        assert!(matches!(
+            from_file.value(|_| Ok(" \n".to_owned())),
+            Err(OtlpHeaderError::Empty(_))
+        ));
+        assert!(matches!(
+            from_file.value(|_| Ok("a\nb".to_owned())),
+            Err(OtlpHeaderError::InvalidValue(_))
+        ));
     }
 }

@@ -46,8 +46,14 @@ impl FromStr for SampleRatio {
     type Err = SampleRatioError;
 
     fn from_str(text: &str) -> Result<Self, SampleRatioError> {
-        let ratio = text.trim().parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-        ratio.map(Self).ok_or_else(|| SampleRatioError(text.to_owned()))
+        let ratio = text
+            .trim()
+            .parse()
+            .ok()
+            .filter(|ratio| (0.0..=1.0).contains(ratio));
+        ratio
+            .map(Self)
+            .ok_or_else(|| SampleRatioError(text.to_owned()))
     }
 }
 
@@ -69,9 +75,12 @@ mod tests {
 
     #[test]
     fn sampled_fraction_matches_the_ratio() {
-        for (text, at_least, at_most) in
-            [("0", 0, 0), ("0.1", 900, 1_100), ("0.5", 4_800, 5_200), ("1", 10_000, 10_000)]
-        {
+        for (text, at_least, at_most) in [
+            ("0", 0, 0),
+            ("0.1", 900, 1_100),
+            ("0.5", 4_800, 5_200),
+            ("1", 10_000, 10_000),
+        ] {
             let sample: SampleRatio = text.parse().unwrap();
             let taken = traces().filter(|trace| sample.is_sampled(*trace)).count();
             assert!((at_least..=at_most).contains(&taken), "{text}: {taken}");

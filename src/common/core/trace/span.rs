@@ -49,7 +49,10 @@ struct TracerInner {
 
 impl Tracer {
     pub fn new(sample: SampleRatio, sink: impl SpanSink + 'static) -> Self {
-        Self(Some(Arc::new(TracerInner { sample, sink: Box::new(sink) })))
+        Self(Some(Arc::new(TracerInner {
+            sample,
+            sink: Box::new(sink),
+        })))
     }
 
     /// Whether an exporter is configured.
@@ -59,7 +62,9 @@ impl Tracer {
 
     /// Whether `trace` is sampled. Check this before building a span.
     pub fn is_sampled(&self, trace: TraceId) -> bool {
-        self.0.as_ref().is_some_and(|inner| inner.sample.is_sampled(trace))
+        self.0
+            .as_ref()
+            .is_some_and(|inner| inner.sample.is_sampled(trace))
     }
 
     pub fn emit(&self, span: Span) {
@@ -71,7 +76,9 @@ impl Tracer {
 
 impl fmt::Debug for Tracer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Tracer").field(&self.0.as_ref().map(|inner| inner.sample)).finish()
+        f.debug_tuple("Tracer")
+            .field(&self.0.as_ref().map(|inner| inner.sample))
+            .finish()
     }
 }
 

@@ -27,7 +27,12 @@ pub struct GatewayAddress<U> {
 
 impl<U> GatewayAddress<U> {
     pub const fn configured(url: U) -> Self {
-        Self { url, is_configured: true, is_proven: true, withdrawn_s: None }
+        Self {
+            url,
+            is_configured: true,
+            is_proven: true,
+            withdrawn_s: None,
+        }
     }
 
     /// Whether it is in the latest advertisement, or there has been none.
@@ -75,7 +80,10 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// Returns the known URLs by gateway index. The configured ones come first.
     pub fn addresses(&self) -> Vec<GatewayAddress<U>> {
-        self.gateways.iter().map(|gateway| gateway.address.clone()).collect()
+        self.gateways
+            .iter()
+            .map(|gateway| gateway.address.clone())
+            .collect()
     }
 
     /// Returns the URL of the gateway with this index, as given by [`super::UplinkCommand::Dial`].
@@ -85,7 +93,11 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// Returns each URL that has a verified tunnel.
     pub fn urls_in_use(&self) -> Vec<U> {
-        let in_use: Vec<_> = self.slots.iter().filter_map(TunnelSlot::verified_gateway).collect();
+        let in_use: Vec<_> = self
+            .slots
+            .iter()
+            .filter_map(TunnelSlot::verified_gateway)
+            .collect();
         let gateways = (0..self.gateways.len()).filter(|gateway| in_use.contains(gateway));
         gateways.map(|gateway| self.url(gateway).clone()).collect()
     }
@@ -93,8 +105,14 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// Forgets the learned URLs that were withdrawn long ago or exceed the limit, unless the agent depends on them.
     fn forget_withdrawn(&mut self, now_s: u64) {
         while let Some((withdrawn_s, gateway)) = self.oldest_unused() {
-            let learned = self.gateways.iter().filter(|known| !known.address.is_configured).count();
-            if learned <= MAX_LEARNED_URLS && now_s.saturating_sub(withdrawn_s) < WITHDRAWN_RETENTION_S {
+            let learned = self
+                .gateways
+                .iter()
+                .filter(|known| !known.address.is_configured)
+                .count();
+            if learned <= MAX_LEARNED_URLS
+                && now_s.saturating_sub(withdrawn_s) < WITHDRAWN_RETENTION_S
+            {
                 return;
             }
             self.remove_gateway(gateway);
@@ -106,18 +124,22 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let unused = self.gateways.iter().enumerate().filter(|(gateway, known)| {
             !known.address.is_configured
                 && *gateway != self.last_verified
-                && !self
-                    .slots
-                    .iter()
-                    .any(|slot| slot.uses_gateway(*gateway) || slot.verified_gateway() == Some(*gateway))
+                && !self.slots.iter().any(|slot| {
+                    slot.uses_gateway(*gateway) || slot.verified_gateway() == Some(*gateway)
+                })
         });
-        unused.filter_map(|(gateway, known)| Some((known.address.withdrawn_s?, gateway))).min()
+        unused
+            .filter_map(|(gateway, known)| Some((known.address.withdrawn_s?, gateway)))
+            .min()
     }
 
     fn remove_gateway(&mut self, removed: usize) {
         self.gateways.remove(removed);
         self.draining.retain(|(_, gateway)| *gateway != removed);
-        let in_slots = self.slots.iter_mut().flat_map(TunnelSlot::gateway_indexes_mut);
+        let in_slots = self
+            .slots
+            .iter_mut()
+            .flat_map(TunnelSlot::gateway_indexes_mut);
         let draining = self.draining.iter_mut().map(|(_, gateway)| gateway);
         for gateway in in_slots.chain(draining).chain([&mut self.last_verified]) {
             if *gateway > removed {

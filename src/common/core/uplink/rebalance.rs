@@ -26,20 +26,30 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let works = |gateway: &usize| {
             self.gateways[*gateway].address.is_proven && !self.gateways[*gateway].is_failing
         };
-        if all.clone().any(|gateway| is_current(&gateway) && works(&gateway)) {
-            all.filter(|gateway| is_required(gateway) || (is_current(gateway) && works(gateway))).collect()
+        if all
+            .clone()
+            .any(|gateway| is_current(&gateway) && works(&gateway))
+        {
+            all.filter(|gateway| is_required(gateway) || (is_current(gateway) && works(gateway)))
+                .collect()
         } else if all.clone().any(|gateway| works(&gateway)) {
             all.filter(works).collect()
         } else {
-            all.filter(|gateway| is_required(gateway) || *gateway == self.last_verified).collect()
+            all.filter(|gateway| is_required(gateway) || *gateway == self.last_verified)
+                .collect()
         }
     }
 
     /// While every candidate fails, the last slot tries the other URLs in turn, on every other attempt.
     pub(super) fn choose_fallback(&self, index: usize) -> Option<usize> {
         let candidates = self.candidates();
-        let is_its_turn = index + 1 == self.slots.len() && candidates.contains(&self.slots[index].gateway());
-        if !is_its_turn || candidates.iter().any(|gateway| !self.gateways[*gateway].is_failing) {
+        let is_its_turn =
+            index + 1 == self.slots.len() && candidates.contains(&self.slots[index].gateway());
+        if !is_its_turn
+            || candidates
+                .iter()
+                .any(|gateway| !self.gateways[*gateway].is_failing)
+        {
             return None;
         }
         let others = (0..self.gateways.len()).filter(|gateway| !candidates.contains(gateway));
@@ -53,13 +63,19 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// before the failing gateways recover.
     pub(super) fn choose_gateway(&self, index: usize, now: Instant) -> usize {
         let candidates = self.candidates();
-        let drained = |gateway: &GatewayHistory<U>| gateway.avoid_until.is_some_and(|until| now < until);
+        let drained =
+            |gateway: &GatewayHistory<U>| gateway.avoid_until.is_some_and(|until| now < until);
         let mut histories = candidates.iter().map(|gateway| &self.gateways[*gateway]);
         let has_alternative = histories.any(|gateway| !drained(gateway) && gateway.failures == 0);
         let cost = |&gateway: &usize| {
             let known = &self.gateways[gateway];
             let avoided = has_alternative && drained(known);
-            (avoided, self.tunnel_count(gateway), known.failures, self.turn(index, gateway))
+            (
+                avoided,
+                self.tunnel_count(gateway),
+                known.failures,
+                self.turn(index, gateway),
+            )
         };
         candidates.into_iter().min_by_key(cost).unwrap_or(0)
     }
@@ -90,7 +106,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
     fn move_to_candidate(&self, now: Instant) -> Option<TunnelMove> {
         let slot = self.redundant_slot()?;
         let gateway = self.choose_gateway(slot, now);
-        (!self.has_tunnel_to(gateway) || self.uses_every_url()).then_some(TunnelMove { slot, gateway })
+        (!self.has_tunnel_to(gateway) || self.uses_every_url())
+            .then_some(TunnelMove { slot, gateway })
     }
 
     /// Returns the moves away from withdrawn URLs, and those of redundant tunnels to URLs that are not candidates.
@@ -102,7 +119,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let mut moves = Vec::new();
         for slot in (0..self.slots.len()).rev() {
             let mut gateways: Vec<_> = (0..self.gateways.len()).collect();
-            gateways.sort_by_key(|gateway| (self.tunnel_count(*gateway), self.turn(slot, *gateway)));
+            gateways
+                .sort_by_key(|gateway| (self.tunnel_count(*gateway), self.turn(slot, *gateway)));
             for gateway in gateways {
                 let next = TunnelMove { slot, gateway };
                 if self.leaves_withdrawn_url(next)
@@ -116,7 +134,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
     }
 
     fn leaves_withdrawn_url(&self, TunnelMove { slot, gateway }: TunnelMove) -> bool {
-        !self.gateways[self.slots[slot].gateway()].address.is_current()
+        !self.gateways[self.slots[slot].gateway()]
+            .address
+            .is_current()
             && self.gateways[gateway].address.is_current()
     }
 
@@ -138,13 +158,19 @@ impl<U: Clone + PartialEq> Uplink<U> {
             return None;
         }
         if self.uses_every_url() {
-            return (0..self.slots.len()).rev().find(|index| self.shares_replica(*index));
+            return (0..self.slots.len())
+                .rev()
+                .find(|index| self.shares_replica(*index));
         }
-        (0..self.slots.len()).rev().find(|index| self.shares_url(*index))
+        (0..self.slots.len())
+            .rev()
+            .find(|index| self.shares_url(*index))
     }
 
     fn is_settled(&self) -> bool {
-        self.slots.iter().all(|slot| matches!(slot.phase(), SlotPhase::Verified { .. }))
+        self.slots
+            .iter()
+            .all(|slot| matches!(slot.phase(), SlotPhase::Verified { .. }))
     }
 
     /// Whether another tunnel has the same URL as the one with this index.
@@ -155,11 +181,19 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// Whether another tunnel has reached the same replica as the one with this index.
     fn shares_replica(&self, index: usize) -> bool {
         let replica = self.slots[index].replica();
-        replica.is_some() && self.slots.iter().filter(|slot| slot.replica() == replica).count() > 1
+        replica.is_some()
+            && self
+                .slots
+                .iter()
+                .filter(|slot| slot.replica() == replica)
+                .count()
+                > 1
     }
 
     fn uses_every_url(&self) -> bool {
-        self.candidates().into_iter().all(|gateway| self.has_tunnel_to(gateway))
+        self.candidates()
+            .into_iter()
+            .all(|gateway| self.has_tunnel_to(gateway))
     }
 
     fn has_tunnel_to(&self, gateway: usize) -> bool {
@@ -167,7 +201,10 @@ impl<U: Clone + PartialEq> Uplink<U> {
     }
 
     fn tunnel_count(&self, gateway: usize) -> usize {
-        self.slots.iter().filter(|slot| slot.uses_gateway(gateway)).count()
+        self.slots
+            .iter()
+            .filter(|slot| slot.uses_gateway(gateway))
+            .count()
     }
 
     /// Schedules the next move as if none had failed.
@@ -186,13 +223,22 @@ impl<U: Clone + PartialEq> Uplink<U> {
             }
             self.rebalance_at = None;
         } else if self.rebalance_at.is_none() {
-            let missing =
-                self.gateways.iter().enumerate().filter(|(gateway, _)| !self.has_tunnel_to(*gateway));
-            let free = missing.map(|(_, gateway)| gateway.avoid_until.unwrap_or(now)).min().unwrap_or(now);
+            let missing = self
+                .gateways
+                .iter()
+                .enumerate()
+                .filter(|(gateway, _)| !self.has_tunnel_to(*gateway));
+            let free = missing
+                .map(|(_, gateway)| gateway.avoid_until.unwrap_or(now))
+                .min()
+                .unwrap_or(now);
             // All agents saw the drain at the same time. Jitter prevents a thundering herd when the gateway
             // returns.
-            self.rebalance_at =
-                Some(free.max(now) + MIN_REBALANCE_DELAY + self.rebalance_backoff.next_delay(self.random));
+            self.rebalance_at = Some(
+                free.max(now)
+                    + MIN_REBALANCE_DELAY
+                    + self.rebalance_backoff.next_delay(self.random),
+            );
         }
     }
 }

@@ -61,7 +61,10 @@ struct SpareConnection {
 
 impl TunnelSlot {
     pub(super) fn waiting_until(until: Instant) -> Self {
-        let phase = SlotPhase::Waiting { until, refused: false };
+        let phase = SlotPhase::Waiting {
+            until,
+            refused: false,
+        };
         Self {
             phase,
             gateway: 0,
@@ -77,7 +80,13 @@ impl TunnelSlot {
 
     pub(super) fn start_dialing(&mut self, gateway: usize, epoch: u64) {
         if let SlotPhase::Verified { since } = self.phase {
-            let Self { gateway, replica, epoch, has_alternate_number, .. } = *self;
+            let Self {
+                gateway,
+                replica,
+                epoch,
+                has_alternate_number,
+                ..
+            } = *self;
             self.spare = Some(SpareConnection {
                 gateway,
                 replica,
@@ -96,7 +105,11 @@ impl TunnelSlot {
     /// Starts to dial the successor of the gateway that the slot is connected to.
     pub(super) fn start_replacing(&mut self, epoch: u64) {
         self.start_dialing(self.gateway, epoch);
-        self.spare = self.spare.map(|spare| SpareConnection { replica: None, is_lingering: true, ..spare });
+        self.spare = self.spare.map(|spare| SpareConnection {
+            replica: None,
+            is_lingering: true,
+            ..spare
+        });
     }
 
     /// Records that the dial that has just started may reach the same gateway as the connection that it replaces.
@@ -105,7 +118,8 @@ impl TunnelSlot {
     }
 
     pub(super) fn is_changing_url(&self) -> bool {
-        self.spare.is_some_and(|spare| spare.has_alternate_number != self.has_alternate_number)
+        self.spare
+            .is_some_and(|spare| spare.has_alternate_number != self.has_alternate_number)
     }
 
     pub(super) fn has_alternate_number(&self) -> bool {
@@ -127,22 +141,32 @@ impl TunnelSlot {
 
     pub(super) fn on_connected(&mut self, now: Instant) {
         if self.phase == SlotPhase::Dialing {
-            self.phase = SlotPhase::Unverified { until: Some(now + VERIFY_TIMEOUT) };
+            self.phase = SlotPhase::Unverified {
+                until: Some(now + VERIFY_TIMEOUT),
+            };
         }
     }
 
     /// Records that the gateway has used the current connection. Returns the epoch of the connection that it
     /// replaces, if any, which can now be closed.
     pub(super) fn on_verified(&mut self, now: Instant) -> Option<u64> {
-        if matches!(self.phase, SlotPhase::Dialing | SlotPhase::Unverified { .. }) {
+        if matches!(
+            self.phase,
+            SlotPhase::Dialing | SlotPhase::Unverified { .. }
+        ) {
             self.phase = SlotPhase::Verified { since: now };
         }
-        self.spare.take().filter(|spare| !spare.is_lingering).map(|spare| spare.epoch)
+        self.spare
+            .take()
+            .filter(|spare| !spare.is_lingering)
+            .map(|spare| spare.epoch)
     }
 
     /// Forgets the connection that is being replaced if it has this `epoch`, and returns its gateway's index.
     pub(super) fn remove_spare(&mut self, epoch: u64) -> Option<usize> {
-        self.spare.take_if(|spare| spare.epoch == epoch).map(|spare| spare.gateway)
+        self.spare
+            .take_if(|spare| spare.epoch == epoch)
+            .map(|spare| spare.gateway)
     }
 
     pub(super) fn start_recycling(&mut self) {
@@ -157,7 +181,15 @@ impl TunnelSlot {
             self.lost_at = Some(now);
         }
         let spare = self.spare.take().filter(|spare| !spare.is_lingering);
-        if let Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since, .. }) = spare {
+        if let Some(SpareConnection {
+            gateway,
+            replica,
+            epoch,
+            has_alternate_number,
+            since,
+            ..
+        }) = spare
+        {
             self.phase = SlotPhase::Verified { since };
             self.gateway = gateway;
             self.epoch = epoch;
@@ -168,23 +200,37 @@ impl TunnelSlot {
         let refused = reason.needs_operator();
         let wait = match refused {
             true => {
-                let max =
-                    if reason == DisconnectReason::Fenced { MAX_DELAY_WHILE_FENCED } else { Duration::MAX };
+                let max = if reason == DisconnectReason::Fenced {
+                    MAX_DELAY_WHILE_FENCED
+                } else {
+                    Duration::MAX
+                };
                 self.permanent_backoff.next_delay_capped(max, random)
             }
             false => {
-                let sessions_wait =
-                    self.lost_at.is_some_and(|lost| now.saturating_duration_since(lost) < RESUME_WINDOW);
-                let max = if sessions_wait { MAX_DELAY_WHILE_RESUMING } else { Duration::MAX };
+                let sessions_wait = self
+                    .lost_at
+                    .is_some_and(|lost| now.saturating_duration_since(lost) < RESUME_WINDOW);
+                let max = if sessions_wait {
+                    MAX_DELAY_WHILE_RESUMING
+                } else {
+                    Duration::MAX
+                };
                 self.transient_backoff.next_delay_capped(max, random)
             }
         };
-        self.phase = SlotPhase::Waiting { until: now + wait, refused };
+        self.phase = SlotPhase::Waiting {
+            until: now + wait,
+            refused,
+        };
     }
 
     pub(super) fn retry_if_refused(&mut self, now: Instant) {
         if matches!(self.phase, SlotPhase::Waiting { refused: true, .. }) {
-            self.phase = SlotPhase::Waiting { until: now, refused: false };
+            self.phase = SlotPhase::Waiting {
+                until: now,
+                refused: false,
+            };
         }
     }
 
@@ -217,7 +263,10 @@ impl TunnelSlot {
 
     /// The gateway indexes that this slot holds, for renumbering.
     pub(super) fn gateway_indexes_mut(&mut self) -> impl Iterator<Item = &mut usize> {
-        self.spare.iter_mut().map(|spare| &mut spare.gateway).chain([&mut self.gateway])
+        self.spare
+            .iter_mut()
+            .map(|spare| &mut spare.gateway)
+            .chain([&mut self.gateway])
     }
 
     pub(super) fn has_spare(&self) -> bool {

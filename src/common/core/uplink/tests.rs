@@ -10,7 +10,10 @@ struct Fixture {
 impl Fixture {
     fn new(slots: usize, gateways: usize) -> Self {
         let now = Instant::now();
-        Self { uplink: Uplink::new(slots, gateways, now), now }
+        Self {
+            uplink: Uplink::new(slots, gateways, now),
+            now,
+        }
     }
 
     fn drain_commands(&mut self) -> Vec<UplinkCommand> {
@@ -35,7 +38,8 @@ impl Fixture {
     }
 
     fn disconnect(&mut self, slot: usize, epoch: u64, reason: DisconnectReason, random: u64) {
-        self.uplink.on_disconnected(slot, epoch, reason, self.now, random);
+        self.uplink
+            .on_disconnected(slot, epoch, reason, self.now, random);
     }
 
     fn dial_delay(&self, slot: usize) -> Duration {
@@ -44,7 +48,11 @@ impl Fixture {
 }
 
 fn dial(slot: usize, gateway: usize, epoch: u64) -> UplinkCommand {
-    UplinkCommand::Dial { slot, gateway, epoch }
+    UplinkCommand::Dial {
+        slot,
+        gateway,
+        epoch,
+    }
 }
 
 #[test]
@@ -54,7 +62,11 @@ fn slots_spread_over_the_gateways() {
     assert_eq!(fixture.advance(DIAL_STAGGER), [dial(1, 1, 2)]);
     assert_eq!(fixture.advance(DIAL_STAGGER), [dial(2, 0, 3)]);
     assert_eq!(fixture.advance(DIAL_STAGGER), [dial(3, 1, 4)]);
-    assert_eq!(fixture.uplink.poll_timeout(), None, "dials have their own deadlines");
+    assert_eq!(
+        fixture.uplink.poll_timeout(),
+        None,
+        "dials have their own deadlines"
+    );
 }
 
 #[test]
@@ -80,7 +92,11 @@ fn only_a_stable_tunnel_resets_the_backoff() {
     fixture.establish(0, 4);
     fixture.now += Duration::from_secs(1);
     fixture.disconnect(0, 4, DisconnectReason::Lost, u64::MAX);
-    assert_eq!(fixture.dial_delay(0).as_millis(), 1_999, "what worked for a second is tried again soon");
+    assert_eq!(
+        fixture.dial_delay(0).as_millis(),
+        1_999,
+        "what worked for a second is tried again soon"
+    );
     fixture.advance_to_timeout();
     fixture.establish(0, 5);
     fixture.now += Duration::from_secs(15);
@@ -107,7 +123,10 @@ fn dial_delay_is_capped_while_sessions_can_resume() {
         reason = DisconnectReason::Unreachable;
     }
     assert_eq!(longest.as_secs(), 3);
-    assert!(fixture.dial_delay(0).as_secs() >= 15, "nobody waits any more");
+    assert!(
+        fixture.dial_delay(0).as_secs() >= 15,
+        "nobody waits any more"
+    );
 }
 
 #[test]
@@ -146,8 +165,14 @@ fn unverified_tunnel_is_recycled_once() {
     let mut fixture = Fixture::new(1, 1);
     fixture.advance_to_timeout();
     fixture.uplink.on_connected(0, 1, fixture.now);
-    assert_eq!(fixture.advance(VERIFY_TIMEOUT - Duration::from_millis(1)), []);
-    assert_eq!(fixture.advance(Duration::from_millis(1)), [UplinkCommand::Recycle { slot: 0, epoch: 1 }]);
+    assert_eq!(
+        fixture.advance(VERIFY_TIMEOUT - Duration::from_millis(1)),
+        []
+    );
+    assert_eq!(
+        fixture.advance(Duration::from_millis(1)),
+        [UplinkCommand::Recycle { slot: 0, epoch: 1 }]
+    );
     assert_eq!(fixture.advance(VERIFY_TIMEOUT), []);
     fixture.disconnect(0, 1, DisconnectReason::Lost, 0);
     assert_eq!(fixture.advance_to_timeout(), [dial(0, 0, 2)]);
@@ -163,7 +188,11 @@ fn slot_dials_another_gateway_while_one_drains() {
     assert_eq!(fixture.advance_to_timeout(), [dial(0, 1, 2)]);
     fixture.establish(0, 2);
     fixture.disconnect(0, 1, DisconnectReason::Closed, 0);
-    assert_eq!(fixture.uplink.verified_tunnel_count(), 1, "the end of the old tunnel is no news");
+    assert_eq!(
+        fixture.uplink.verified_tunnel_count(),
+        1,
+        "the end of the old tunnel is no news"
+    );
 }
 
 /// Two slots on gateway 1, because gateway 0 drained.
@@ -173,8 +202,14 @@ fn both_slots_on_one_gateway() -> Fixture {
     fixture.advance(DIAL_STAGGER);
     fixture.establish(0, 1);
     fixture.establish(1, 2);
-    fixture.uplink.on_gateway_draining(0, 1, fixture.now, u64::MAX);
-    assert_eq!(fixture.advance_to_timeout(), [dial(0, 1, 3)], "the one that drains is avoided");
+    fixture
+        .uplink
+        .on_gateway_draining(0, 1, fixture.now, u64::MAX);
+    assert_eq!(
+        fixture.advance_to_timeout(),
+        [dial(0, 1, 3)],
+        "the one that drains is avoided"
+    );
     fixture.establish(0, 3);
     fixture
 }
@@ -184,7 +219,13 @@ fn next_rebalance_dial(fixture: &mut Fixture) -> (usize, u64) {
     for _ in 0..10 {
         match fixture.advance_to_timeout()[..] {
             [] => {}
-            [UplinkCommand::Dial { slot, gateway: 0, epoch }] => return (slot, epoch),
+            [
+                UplinkCommand::Dial {
+                    slot,
+                    gateway: 0,
+                    epoch,
+                },
+            ] => return (slot, epoch),
             ref other => panic!("{other:?}"),
         }
     }
@@ -197,23 +238,42 @@ fn tunnels_rebalance_when_a_gateway_returns() {
     let due = fixture.uplink.poll_timeout().unwrap() - fixture.now;
     let soonest = DRAINING_AVOID_PERIOD - Duration::from_secs(1) + MIN_REBALANCE_DELAY;
     assert!(
-        due >= soonest && due <= DRAINING_AVOID_PERIOD + MIN_REBALANCE_DELAY + Duration::from_secs(5),
+        due >= soonest
+            && due <= DRAINING_AVOID_PERIOD + MIN_REBALANCE_DELAY + Duration::from_secs(5),
         "{due:?}"
     );
     // Once the draining process has ended, a new one may start soon.
     fixture.disconnect(0, 1, DisconnectReason::Closed, u64::MAX);
     let due = fixture.uplink.poll_timeout().unwrap() - fixture.now;
-    assert!(due <= MIN_REBALANCE_DELAY + Duration::from_secs(5), "{due:?}");
+    assert!(
+        due <= MIN_REBALANCE_DELAY + Duration::from_secs(5),
+        "{due:?}"
+    );
     for _ in 0..5 {
         let (slot, epoch) = next_rebalance_dial(&mut fixture);
-        assert_eq!(fixture.uplink.verified_tunnel_count(), 2, "the old connection is kept meanwhile");
+        assert_eq!(
+            fixture.uplink.verified_tunnel_count(),
+            2,
+            "the old connection is kept meanwhile"
+        );
         fixture.disconnect(slot, epoch, DisconnectReason::Unreachable, u64::MAX);
-        assert_eq!(fixture.uplink.verified_tunnel_count(), 2, "and stays when the look came to nothing");
+        assert_eq!(
+            fixture.uplink.verified_tunnel_count(),
+            2,
+            "and stays when the look came to nothing"
+        );
     }
     let (slot, epoch) = next_rebalance_dial(&mut fixture);
     fixture.establish(slot, epoch);
-    assert_eq!((slot, fixture.drain_commands()), (1, vec![UplinkCommand::Release { slot, epoch: 2 }]));
-    assert_eq!(fixture.uplink.poll_timeout(), None, "spread again, and nothing to look for");
+    assert_eq!(
+        (slot, fixture.drain_commands()),
+        (1, vec![UplinkCommand::Release { slot, epoch: 2 }])
+    );
+    assert_eq!(
+        fixture.uplink.poll_timeout(),
+        None,
+        "spread again, and nothing to look for"
+    );
     fixture.disconnect(slot, 2, DisconnectReason::Closed, 0);
     assert_eq!(fixture.uplink.verified_tunnel_count(), 2);
 }
@@ -237,8 +297,17 @@ fn tunnels_spread_over_the_replicas_behind_one_url() {
     let (slot, epoch) = next_rebalance_dial(&mut fixture);
     fixture.uplink.on_replica_identified(slot, epoch, 8);
     fixture.establish(slot, epoch);
-    assert_eq!(fixture.drain_commands(), [UplinkCommand::Release { slot, epoch: 2 }]);
-    assert_eq!((fixture.uplink.poll_timeout(), fixture.uplink.replicas_to_avoid(slot).len()), (None, 0));
+    assert_eq!(
+        fixture.drain_commands(),
+        [UplinkCommand::Release { slot, epoch: 2 }]
+    );
+    assert_eq!(
+        (
+            fixture.uplink.poll_timeout(),
+            fixture.uplink.replicas_to_avoid(slot).len()
+        ),
+        (None, 0)
+    );
 }
 
 #[test]
@@ -253,7 +322,13 @@ fn losing_the_spare_connection_does_not_abort_the_new_dial() {
     let (slot, epoch) = next_rebalance_dial(&mut fixture);
     fixture.disconnect(slot, 2, DisconnectReason::Lost, u64::MAX);
     fixture.establish(slot, epoch);
-    assert_eq!((fixture.uplink.verified_tunnel_count(), fixture.drain_commands()), (2, vec![]));
+    assert_eq!(
+        (
+            fixture.uplink.verified_tunnel_count(),
+            fixture.drain_commands()
+        ),
+        (2, vec![])
+    );
 }
 
 #[test]
@@ -307,7 +382,9 @@ fn agents_with_the_same_list_start_at_different_gateways() {
         let now = Instant::now();
         let mut uplink = Uplink::new(slots, 3, now).spread_by(seed);
         uplink.handle_timeout(now);
-        let Some(UplinkCommand::Dial { gateway, .. }) = uplink.poll_command() else { panic!("no dial") };
+        let Some(UplinkCommand::Dial { gateway, .. }) = uplink.poll_command() else {
+            panic!("no dial")
+        };
         gateway
     };
     assert_eq!([0, 1, 2].map(|seed| first_dial(2, seed)), [0, 1, 2]);
@@ -328,29 +405,52 @@ struct Network {
 impl Network {
     /// Connects an agent that is configured with the URLs from 0 to `configured - 1`.
     fn new(configured: usize, routes: &[(usize, u64)]) -> Self {
-        Self::restore((0..configured).map(GatewayAddress::configured).collect(), routes)
+        Self::restore(
+            (0..configured).map(GatewayAddress::configured).collect(),
+            routes,
+        )
     }
 
     fn restore(addresses: Vec<GatewayAddress<usize>>, routes: &[(usize, u64)]) -> Self {
         let now = Instant::now();
-        let fixture = Fixture { uplink: Uplink::with_addresses(2..=8, addresses, now), now };
+        let fixture = Fixture {
+            uplink: Uplink::with_addresses(2..=8, addresses, now),
+            now,
+        };
         let routes = routes.iter().copied().collect();
-        let mut network = Self { fixture, routes, tunnels: BTreeMap::new(), dials: Vec::new() };
+        let mut network = Self {
+            fixture,
+            routes,
+            tunnels: BTreeMap::new(),
+            dials: Vec::new(),
+        };
         network.run(1);
         network
     }
 
     fn advertise(&mut self, urls: &[usize], day: u64) {
-        self.fixture.uplink.on_advertised(urls, self.fixture.now, day * 86_400, u64::MAX);
+        self.fixture
+            .uplink
+            .on_advertised(urls, self.fixture.now, day * 86_400, u64::MAX);
     }
 
     /// Runs for `seconds`, and checks that no dial costs a tunnel.
     fn run(&mut self, seconds: u64) {
         let end = self.fixture.now + Duration::from_secs(seconds);
-        while self.fixture.uplink.poll_timeout().is_some_and(|due| due <= end) {
+        while self
+            .fixture
+            .uplink
+            .poll_timeout()
+            .is_some_and(|due| due <= end)
+        {
             let before = self.fixture.uplink.verified_tunnel_count();
             for command in self.fixture.advance_to_timeout() {
-                if let UplinkCommand::Dial { slot, gateway, epoch } = command {
+                if let UplinkCommand::Dial {
+                    slot,
+                    gateway,
+                    epoch,
+                } = command
+                {
                     self.complete_dial(slot, gateway, epoch);
                 }
             }
@@ -370,7 +470,10 @@ impl Network {
             Some(&id) => {
                 let number = uplink.hello_slot(slot);
                 let fences = |tunnel: &(usize, u64, u64)| tunnel.0 == number && tunnel.2 == id;
-                assert!(!self.tunnels.values().any(fences), "the gateway would fence a working tunnel");
+                assert!(
+                    !self.tunnels.values().any(fences),
+                    "the gateway would fence a working tunnel"
+                );
                 self.tunnels.insert(slot, (number, epoch, id));
                 uplink.on_replica_identified(slot, epoch, id);
                 return self.fixture.establish(slot, epoch);
@@ -381,7 +484,8 @@ impl Network {
 
     fn break_tunnels(&mut self) {
         for (slot, (_, epoch, _)) in std::mem::take(&mut self.tunnels) {
-            self.fixture.disconnect(slot, epoch, DisconnectReason::Lost, u64::MAX);
+            self.fixture
+                .disconnect(slot, epoch, DisconnectReason::Lost, u64::MAX);
         }
         self.dials.clear();
     }
@@ -391,7 +495,12 @@ impl Network {
     }
 
     fn known_urls(&self) -> Vec<usize> {
-        self.fixture.uplink.addresses().iter().map(|address| address.url).collect()
+        self.fixture
+            .uplink
+            .addresses()
+            .iter()
+            .map(|address| address.url)
+            .collect()
     }
 }
 
@@ -411,7 +520,11 @@ fn tunnels_move_to_a_new_url_and_use_it_first_after_a_restart() {
     network.run(15);
     assert_eq!(network.urls_in_use(), [1]);
     network.run(3_600);
-    assert_eq!(network.urls_in_use(), [1], "the old URL leads to no other gateway");
+    assert_eq!(
+        network.urls_in_use(),
+        [1],
+        "the old URL leads to no other gateway"
+    );
     let restarted = Network::restore(network.fixture.uplink.addresses(), &[(1, 10)]);
     assert_eq!(restarted.dials, [(0, 1), (1, 1)]);
 }
@@ -429,7 +542,11 @@ fn blocked_url_is_tried_rarely_and_does_not_delay_reconnection() {
     network.routes.clear();
     network.break_tunnels();
     network.run(20);
-    assert!(network.dials.contains(&(1, 1)) && !network.dials.contains(&(0, 1)), "{:?}", network.dials);
+    assert!(
+        network.dials.contains(&(1, 1)) && !network.dials.contains(&(0, 1)),
+        "{:?}",
+        network.dials
+    );
     network.routes.insert(0, 10);
     network.run(8);
     assert_eq!(network.fixture.uplink.verified_tunnel_count(), 2);

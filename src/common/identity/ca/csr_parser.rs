@@ -30,8 +30,9 @@ impl AgentCsr {
         if csr.len() > MAX_CSR_BYTES {
             return Err(CaError::RequestTooLarge);
         }
-        let malformed =
-            |_| CaError::InvalidRequest { source: rcgen::Error::CouldNotParseCertificationRequest };
+        let malformed = |_| CaError::InvalidRequest {
+            source: rcgen::Error::CouldNotParseCertificationRequest,
+        };
         let der = if csr.trim_ascii_start().starts_with(b"-----BEGIN") {
             CertificateSigningRequestDer::from_pem_slice(csr).map_err(malformed)?
         } else {
@@ -44,23 +45,37 @@ impl AgentCsr {
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
             return Err(CaError::UnsupportedKeyType);
         }
-        Ok(Self { public_key: key, predecessor: 0, attributes: None, is_unrecorded: false })
+        Ok(Self {
+            public_key: key,
+            predecessor: 0,
+            attributes: None,
+            is_unrecorded: false,
+        })
     }
 
     /// Orders the new certificate after the one with this `serial`. See [`serial_sequence`].
     pub fn with_predecessor(self, serial: &str) -> Self {
-        Self { predecessor: self.predecessor.max(serial_sequence(serial).unwrap_or(0)), ..self }
+        Self {
+            predecessor: self.predecessor.max(serial_sequence(serial).unwrap_or(0)),
+            ..self
+        }
     }
 
     /// Marks the new certificate as one that the store cannot record. Its absence from the store is then no
     /// sign of a restored backup.
     pub fn unrecorded(self) -> Self {
-        Self { is_unrecorded: true, ..self }
+        Self {
+            is_unrecorded: true,
+            ..self
+        }
     }
 
     /// Adds text that the CA vouches for to the new certificate, as its subject's organizational unit.
     pub fn with_attributes(self, attributes: String) -> Self {
-        Self { attributes: Some(attributes), ..self }
+        Self {
+            attributes: Some(attributes),
+            ..self
+        }
     }
 
     /// Returns the SHA-256 hash of the public key, which identifies a retried request.

@@ -26,13 +26,18 @@ impl CaFingerprint {
 
     /// Returns the fingerprint of the first certificate in `pem`, if there is one.
     pub fn of_first(pem: &str) -> Option<Self> {
-        CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|der| Self::of(&der))
+        CertificateDer::from_pem_slice(pem.as_bytes())
+            .ok()
+            .map(|der| Self::of(&der))
     }
 
     /// Returns the one certificate in the untrusted PEM text `candidates` that has this fingerprint, as PEM.
     pub fn find_in(&self, candidates: &str) -> Option<String> {
-        let mut certificates = CertificateDer::pem_slice_iter(candidates.as_bytes()).map_while(Result::ok);
-        certificates.find(|der| Self::of(der) == *self).map(|der| to_pem(&der))
+        let mut certificates =
+            CertificateDer::pem_slice_iter(candidates.as_bytes()).map_while(Result::ok);
+        certificates
+            .find(|der| Self::of(der) == *self)
+            .map(|der| to_pem(&der))
     }
 }
 
@@ -41,7 +46,10 @@ impl FromStr for CaFingerprint {
 
     /// Also accepts OpenSSL's form, which has a colon between bytes and no prefix.
     fn from_str(text: &str) -> Result<Self, FingerprintError> {
-        let digits = text.strip_prefix("sha256:").unwrap_or(text).replace(':', "");
+        let digits = text
+            .strip_prefix("sha256:")
+            .unwrap_or(text)
+            .replace(':', "");
         let mut hash = [0; 32];
         hex::decode_to_slice(digits, &mut hash).map_err(|_| FingerprintError)?;
         Ok(Self(hash))
@@ -65,11 +73,15 @@ mod tests {
 
     #[test]
     fn only_the_matching_certificate_is_returned() {
-        let [genuine, forged] = [(); 2].map(|()| CertificateAuthority::generate(SystemTime::now()).unwrap());
+        let [genuine, forged] =
+            [(); 2].map(|()| CertificateAuthority::generate(SystemTime::now()).unwrap());
         let fingerprint: CaFingerprint = genuine.fingerprint().to_string().parse().unwrap();
         let both = forged.certificate_pem() + genuine.certificate_pem().as_str();
         assert_eq!(fingerprint.find_in(&both), Some(genuine.certificate_pem()));
         assert_eq!(fingerprint.find_in(&forged.certificate_pem()), None);
-        assert_eq!("sha256:abcd".parse::<CaFingerprint>(), Err(FingerprintError));
+        assert_eq!(
+            "sha256:abcd".parse::<CaFingerprint>(),
+            Err(FingerprintError)
+        );
     }
 }

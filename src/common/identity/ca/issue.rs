@@ -7,8 +7,8 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
-    PublicKeyData, SanType, SerialNumber,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
 use warren_core::{
@@ -75,11 +75,19 @@ impl CertificateAuthority {
         now: SystemTime,
         lifetime: Duration,
     ) -> Result<IssuedCertificate, CaError> {
-        let names = vec![uri_san(peer_identity::agent_uri(group, agent))?, dns_san(agent_dns_name(agent))?];
-        let usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        let names = vec![
+            uri_san(peer_identity::agent_uri(group, agent))?,
+            dns_san(agent_dns_name(agent))?,
+        ];
+        let usages = vec![
+            ExtendedKeyUsagePurpose::ClientAuth,
+            ExtendedKeyUsagePurpose::ServerAuth,
+        ];
         let mut params = leaf_params(&agent.to_string(), names, usages);
         if let Some(attributes) = &request.attributes {
-            params.distinguished_name.push(DnType::OrganizationalUnitName, attributes.as_str());
+            params
+                .distinguished_name
+                .push(DnType::OrganizationalUnitName, attributes.as_str());
         }
         let serial = match request.is_unrecorded {
             true => serial::generate_unrecorded(now, request.predecessor),
@@ -105,14 +113,30 @@ impl CertificateAuthority {
         if names.is_empty() {
             return Err(CaError::NoName);
         }
-        let mut sans = vec![uri_san(peer_identity::gateway_uri(id))?, dns_san(gateway_dns_name(id))?];
+        let mut sans = vec![
+            uri_san(peer_identity::gateway_uri(id))?,
+            dns_san(gateway_dns_name(id))?,
+        ];
         for name in names {
             sans.push(parse_gateway_san(name)?);
         }
-        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         let params = leaf_params(&id.to_string(), sans, usages);
         let key = PrivateKey::generate()?;
-        Ok((sign(self, params, key.pair(), serial::generate(now, 0), now, lifetime)?, key))
+        Ok((
+            sign(
+                self,
+                params,
+                key.pair(),
+                serial::generate(now, 0),
+                now,
+                lifetime,
+            )?,
+            key,
+        ))
     }
 }
 
@@ -133,7 +157,9 @@ fn leaf_params(
 ) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
     params.subject_alt_names = names;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -157,7 +183,9 @@ fn sign(
     if now >= root_expiry {
         return Err(CaError::Expired);
     }
-    let not_after = now.checked_add(lifetime).map_or(root_expiry, |end| end.min(root_expiry));
+    let not_after = now
+        .checked_add(lifetime)
+        .map_or(root_expiry, |end| end.min(root_expiry));
     let validity = Validity {
         not_before: truncate_to_seconds(now - CLOCK_SKEW_ALLOWANCE),
         not_after: truncate_to_seconds(not_after),
@@ -168,29 +196,45 @@ fn sign(
     params.serial_number = Some(serial);
 
     let sign_error = |source| CaError::Sign { source };
-    let issuer =
-        Issuer::from_ca_cert_der(&authority.certificate, authority.key.pair()).map_err(sign_error)?;
+    let issuer = Issuer::from_ca_cert_der(&authority.certificate, authority.key.pair())
+        .map_err(sign_error)?;
     let der: CertificateDer<'static> = params.signed_by(key, &issuer).map_err(sign_error)?.into();
-    Ok(IssuedCertificate { pem: encode_pem("CERTIFICATE", &der), der, serial: serial_hex, validity })
+    Ok(IssuedCertificate {
+        pem: encode_pem("CERTIFICATE", &der),
+        der,
+        serial: serial_hex,
+        validity,
+    })
 }
 
 /// Rounds `time` down to a whole second, the resolution of X.509 validity times.
 fn truncate_to_seconds(time: SystemTime) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+    UNIX_EPOCH
+        + Duration::from_secs(
+            time.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs(),
+        )
 }
 
 fn parse_gateway_san(name: &str) -> Result<SanType, CaError> {
-    let invalid = |reason| CaError::InvalidName { name: name.to_owned(), reason };
+    let invalid = |reason| CaError::InvalidName {
+        name: name.to_owned(),
+        reason,
+    };
     if let Ok(address) = name.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));
     }
     let lower = name.to_ascii_lowercase();
     let base_name = lower.strip_prefix("*.").unwrap_or(&lower);
-    if !matches!(ServerName::try_from(base_name), Ok(ServerName::DnsName(_))) || base_name.ends_with('.') {
+    if !matches!(ServerName::try_from(base_name), Ok(ServerName::DnsName(_)))
+        || base_name.ends_with('.')
+    {
         return Err(invalid("expected a DNS name or an IP address"));
     }
     // These names would let a gateway impersonate an agent or another gateway.
-    let is_in_domain = |domain: &str| base_name == domain || base_name.ends_with(&format!(".{domain}"));
+    let is_in_domain =
+        |domain: &str| base_name == domain || base_name.ends_with(&format!(".{domain}"));
     if is_in_domain(AGENT_DOMAIN) {
         return Err(invalid("this domain is reserved for agents"));
     }
@@ -202,10 +246,16 @@ fn parse_gateway_san(name: &str) -> Result<SanType, CaError> {
 
 fn dns_san(name: String) -> Result<SanType, CaError> {
     let ia5 = name.as_str().try_into();
-    ia5.map(SanType::DnsName).map_err(|_| CaError::InvalidName { name, reason: ASCII_ONLY })
+    ia5.map(SanType::DnsName).map_err(|_| CaError::InvalidName {
+        name,
+        reason: ASCII_ONLY,
+    })
 }
 
 fn uri_san(name: String) -> Result<SanType, CaError> {
     let ia5 = name.as_str().try_into();
-    ia5.map(SanType::URI).map_err(|_| CaError::InvalidName { name, reason: ASCII_ONLY })
+    ia5.map(SanType::URI).map_err(|_| CaError::InvalidName {
+        name,
+        reason: ASCII_ONLY,
+    })
 }

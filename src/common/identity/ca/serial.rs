@@ -29,7 +29,9 @@ pub fn is_unrecorded_serial(serial: &str) -> bool {
 }
 
 fn high_half(serial: &str) -> Option<u64> {
-    let high = serial.get(..SERIAL_BYTES).filter(|_| serial.len() == 2 * SERIAL_BYTES)?;
+    let high = serial
+        .get(..SERIAL_BYTES)
+        .filter(|_| serial.len() == 2 * SERIAL_BYTES)?;
     u64::from_str_radix(high, 16).ok()
 }
 
@@ -44,7 +46,12 @@ pub(super) fn generate_unrecorded(now: SystemTime, after: u64) -> SerialNumber {
 }
 
 fn generate_with_marker(now: SystemTime, after: u64, marker: u64) -> SerialNumber {
-    let now_ms = u64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(0);
+    let now_ms = u64::try_from(
+        now.duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis(),
+    )
+    .unwrap_or(0);
     let sequence = now_ms.max(after + 1).min(MAX_SEQUENCE);
     SerialNumber::from_slice(&[(marker | sequence).to_be_bytes(), random::<8>()].concat())
 }
@@ -60,16 +67,22 @@ mod tests {
     fn unrecorded_flag_does_not_affect_the_sequence() {
         let serials = [generate(UNIX_EPOCH, 6), generate_unrecorded(UNIX_EPOCH, 6)];
         let serials = serials.map(|serial| hex_serial(serial.as_ref()));
-        let parsed = serials.map(|serial| (serial_sequence(&serial), is_unrecorded_serial(&serial)));
+        let parsed =
+            serials.map(|serial| (serial_sequence(&serial), is_unrecorded_serial(&serial)));
         assert_eq!(parsed, [(Some(7), false), (Some(7), true)]);
     }
 
     #[test]
     fn sequence_increases_even_if_clock_is_set_back() {
         let sequence = |now_ms, after| {
-            serial_sequence(&hex_serial(generate(UNIX_EPOCH + Duration::from_millis(now_ms), after).as_ref()))
+            serial_sequence(&hex_serial(
+                generate(UNIX_EPOCH + Duration::from_millis(now_ms), after).as_ref(),
+            ))
         };
         assert_eq!((sequence(900, 7), sequence(5, 900)), (Some(900), Some(901)));
-        assert_eq!((serial_sequence(""), serial_sequence("tok-0123456789")), (None, None));
+        assert_eq!(
+            (serial_sequence(""), serial_sequence("tok-0123456789")),
+            (None, None)
+        );
     }
 }

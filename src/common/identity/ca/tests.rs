@@ -17,10 +17,20 @@ fn operator_key(letter: char) -> OperatorKey {
 }
 
 fn request() -> AgentCsr {
-    AgentCsr::parse(PrivateKey::generate().unwrap().csr_pem().unwrap().as_bytes()).unwrap()
+    AgentCsr::parse(
+        PrivateKey::generate()
+            .unwrap()
+            .csr_pem()
+            .unwrap()
+            .as_bytes(),
+    )
+    .unwrap()
 }
 
-fn issue(authority: &CertificateAuthority, lifetime: Duration) -> Result<IssuedCertificate, CaError> {
+fn issue(
+    authority: &CertificateAuthority,
+    lifetime: Duration,
+) -> Result<IssuedCertificate, CaError> {
     let group = GroupId::from_random(1);
     let agent = AgentId::from_random(2);
     authority.issue_agent(&request(), group, agent, fixed_now(), lifetime)
@@ -28,7 +38,12 @@ fn issue(authority: &CertificateAuthority, lifetime: Duration) -> Result<IssuedC
 
 fn gateway(authority: &CertificateAuthority, names: &[&str]) -> Result<IssuedCertificate, CaError> {
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
-    let issued = authority.issue_gateway(GatewayId::from_random(3), &names, fixed_now(), GATEWAY_LIFETIME);
+    let issued = authority.issue_gateway(
+        GatewayId::from_random(3),
+        &names,
+        fixed_now(),
+        GATEWAY_LIFETIME,
+    );
     issued.map(|(certificate, _)| certificate)
 }
 
@@ -58,24 +73,44 @@ fn imported_ca_issues_valid_certificates() {
     let (_, leaf) = X509Certificate::from_der(&issued.der).unwrap();
     let (_, root) = X509Certificate::from_der(&original.certificate).unwrap();
     leaf.verify_signature(Some(root.public_key())).unwrap();
-    assert!(format!("{imported:?}").starts_with("CertificateAuthority { validity"), "{imported:?}");
+    assert!(
+        format!("{imported:?}").starts_with("CertificateAuthority { validity"),
+        "{imported:?}"
+    );
 }
 
 #[test]
 fn import_rejects_wrong_operator_key_or_certificate() {
-    let stored = CertificateAuthority::generate(fixed_now()).unwrap().export(&operator_key('a')).unwrap();
+    let stored = CertificateAuthority::generate(fixed_now())
+        .unwrap()
+        .export(&operator_key('a'))
+        .unwrap();
     let error = CertificateAuthority::import(&stored, &operator_key('b')).unwrap_err();
-    assert!(matches!(error, CaError::Seal(SealError::WrongKey { .. })), "{error}");
+    assert!(
+        matches!(error, CaError::Seal(SealError::WrongKey { .. })),
+        "{error}"
+    );
 
-    let certificate_pem = CertificateAuthority::generate(fixed_now()).unwrap().certificate_pem();
-    let mismatched = SealedCa { certificate_pem, ..stored.clone() };
+    let certificate_pem = CertificateAuthority::generate(fixed_now())
+        .unwrap()
+        .certificate_pem();
+    let mismatched = SealedCa {
+        certificate_pem,
+        ..stored.clone()
+    };
     assert!(matches!(
         CertificateAuthority::import(&mismatched, &operator_key('a')),
         Err(CaError::KeyMismatch)
     ));
 
-    let broken = SealedCa { certificate_pem: "hello".to_owned(), ..stored };
-    assert!(matches!(CertificateAuthority::import(&broken, &operator_key('a')), Err(CaError::InvalidRoot)));
+    let broken = SealedCa {
+        certificate_pem: "hello".to_owned(),
+        ..stored
+    };
+    assert!(matches!(
+        CertificateAuthority::import(&broken, &operator_key('a')),
+        Err(CaError::InvalidRoot)
+    ));
 }
 
 #[test]
@@ -83,7 +118,11 @@ fn names_and_usages_in_csr_are_ignored() {
     let pair = KeyPair::generate().unwrap();
     let mut malicious = CertificateParams::default();
     malicious.subject_alt_names = vec![
-        SanType::URI("warren://group/grp-0000000009/agent/agt-0000000009".try_into().unwrap()),
+        SanType::URI(
+            "warren://group/grp-0000000009/agent/agt-0000000009"
+                .try_into()
+                .unwrap(),
+        ),
         SanType::DnsName("gateway.example".try_into().unwrap()),
     ];
     malicious.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -93,19 +132,37 @@ fn names_and_usages_in_csr_are_ignored() {
     let group = GroupId::from_random(1);
     let agent = AgentId::from_random(2);
     let request = AgentCsr::parse(csr.der()).unwrap();
-    let issued = authority.issue_agent(&request, group, agent, fixed_now(), AGENT_LIFETIME).unwrap();
+    let issued = authority
+        .issue_agent(&request, group, agent, fixed_now(), AGENT_LIFETIME)
+        .unwrap();
 
     assert_eq!(
         subject_alt_names(&issued.der),
-        ["warren://group/grp-0000000001/agent/agt-0000000002", "agt-0000000002.agent.warren.internal"]
+        [
+            "warren://group/grp-0000000001/agent/agt-0000000002",
+            "agt-0000000002.agent.warren.internal"
+        ]
     );
     let (_, certificate) = X509Certificate::from_der(&issued.der).unwrap();
     assert!(!certificate.is_ca());
-    assert_eq!(certificate.public_key().subject_public_key.data.as_ref(), pair.public_key_raw());
+    assert_eq!(
+        certificate.public_key().subject_public_key.data.as_ref(),
+        pair.public_key_raw()
+    );
     let usage = certificate.extended_key_usage().unwrap().unwrap().value;
     assert!(usage.client_auth && usage.server_auth && !usage.any);
-    assert!(!certificate.key_usage().unwrap().unwrap().value.key_cert_sign());
-    assert_eq!(issued.validity.not_before, fixed_now() - CLOCK_SKEW_ALLOWANCE);
+    assert!(
+        !certificate
+            .key_usage()
+            .unwrap()
+            .unwrap()
+            .value
+            .key_cert_sign()
+    );
+    assert_eq!(
+        issued.validity.not_before,
+        fixed_now() - CLOCK_SKEW_ALLOWANCE
+    );
     assert_eq!(issued.validity.not_after, fixed_now() + AGENT_LIFETIME);
 }
 
@@ -116,7 +173,12 @@ fn serials_are_random_and_long() {
     let other = issue(&authority, AGENT_LIFETIME).unwrap();
     assert_ne!(one.serial, other.serial);
     assert_eq!(one.serial.len(), 32);
-    assert_eq!(PeerIdentity::from_leaf(&one.der, fixed_now()).unwrap().serial, one.serial);
+    assert_eq!(
+        PeerIdentity::from_leaf(&one.der, fixed_now())
+            .unwrap()
+            .serial,
+        one.serial
+    );
 }
 
 #[test]
@@ -126,15 +188,32 @@ fn invalid_csrs_are_rejected() {
     // Flipping a bit in the public key invalidates the signature.
     let at = good.len() - 90;
     forged[at] ^= 1;
-    assert!(matches!(AgentCsr::parse(&forged), Err(CaError::InvalidRequest { .. })));
-    assert!(matches!(AgentCsr::parse(b""), Err(CaError::InvalidRequest { .. })));
-    assert!(matches!(AgentCsr::parse(b"-----BEGIN x"), Err(CaError::InvalidRequest { .. })));
+    assert!(matches!(
+        AgentCsr::parse(&forged),
+        Err(CaError::InvalidRequest { .. })
+    ));
+    assert!(matches!(
+        AgentCsr::parse(b""),
+        Err(CaError::InvalidRequest { .. })
+    ));
+    assert!(matches!(
+        AgentCsr::parse(b"-----BEGIN x"),
+        Err(CaError::InvalidRequest { .. })
+    ));
     let large = vec![b'x'; MAX_CSR_BYTES + 1];
-    assert!(matches!(AgentCsr::parse(&large), Err(CaError::RequestTooLarge)));
+    assert!(matches!(
+        AgentCsr::parse(&large),
+        Err(CaError::RequestTooLarge)
+    ));
     for algorithm in [&PKCS_ED25519, &PKCS_ECDSA_P384_SHA384] {
         let pair = KeyPair::generate_for(algorithm).unwrap();
-        let csr = CertificateParams::default().serialize_request(&pair).unwrap();
-        assert!(matches!(AgentCsr::parse(csr.der()), Err(CaError::UnsupportedKeyType)));
+        let csr = CertificateParams::default()
+            .serialize_request(&pair)
+            .unwrap();
+        assert!(matches!(
+            AgentCsr::parse(csr.der()),
+            Err(CaError::UnsupportedKeyType)
+        ));
     }
     for len in 0..good.len() {
         assert!(AgentCsr::parse(&good[..len]).is_err());
@@ -146,7 +225,10 @@ fn leaf_never_outlives_root() {
     let authority = CertificateAuthority::generate(fixed_now()).unwrap();
     let issued = issue(&authority, ROOT_LIFETIME * 2).unwrap();
     assert_eq!(issued.validity.not_after, authority.validity().not_after);
-    assert!(matches!(issue(&authority, Duration::from_secs(59)), Err(CaError::LifetimeTooShort)));
+    assert!(matches!(
+        issue(&authority, Duration::from_secs(59)),
+        Err(CaError::LifetimeTooShort)
+    ));
     let after_expiry = fixed_now() + ROOT_LIFETIME;
     let group = GroupId::from_random(1);
     let agent = AgentId::from_random(2);
@@ -157,8 +239,17 @@ fn leaf_never_outlives_root() {
 #[test]
 fn gateway_certificate_has_sans_and_client_auth() {
     let authority = CertificateAuthority::generate(fixed_now()).unwrap();
-    let issued =
-        gateway(&authority, &["GW.example", "*.gw.example", "127.0.0.1", "::1", "localhost"]).unwrap();
+    let issued = gateway(
+        &authority,
+        &[
+            "GW.example",
+            "*.gw.example",
+            "127.0.0.1",
+            "::1",
+            "localhost",
+        ],
+    )
+    .unwrap();
     assert_eq!(
         subject_alt_names(&issued.der)[..5],
         [
@@ -173,8 +264,22 @@ fn gateway_certificate_has_sans_and_client_auth() {
     let usage = certificate.extended_key_usage().unwrap().unwrap().value;
     assert!(usage.server_auth && usage.client_auth && !usage.any);
     assert!(matches!(gateway(&authority, &[]), Err(CaError::NoName)));
-    for invalid in ["", "a b", "exa*mple", "*.*.example", "https://gw", "gw.example.", "ü.example"] {
-        assert!(matches!(gateway(&authority, &[invalid]), Err(CaError::InvalidName { .. })), "{invalid}");
+    for invalid in [
+        "",
+        "a b",
+        "exa*mple",
+        "*.*.example",
+        "https://gw",
+        "gw.example.",
+        "ü.example",
+    ] {
+        assert!(
+            matches!(
+                gateway(&authority, &[invalid]),
+                Err(CaError::InvalidName { .. })
+            ),
+            "{invalid}"
+        );
     }
 }
 
@@ -183,10 +288,20 @@ fn gateway_certificate_rejects_reserved_domains() {
     let authority = CertificateAuthority::generate(fixed_now()).unwrap();
     let agent = agent_dns_name(AgentId::from_random(2));
     let other = gateway_dns_name(GatewayId::from_random(9));
-    for name in
-        [&*agent, "*.agent.warren.internal", "AGENT.warren.internal", &*other, "*.gateway.warren.internal"]
-    {
-        assert!(matches!(gateway(&authority, &[name]), Err(CaError::InvalidName { .. })), "{name}");
+    for name in [
+        &*agent,
+        "*.agent.warren.internal",
+        "AGENT.warren.internal",
+        &*other,
+        "*.gateway.warren.internal",
+    ] {
+        assert!(
+            matches!(
+                gateway(&authority, &[name]),
+                Err(CaError::InvalidName { .. })
+            ),
+            "{name}"
+        );
     }
 }
 
@@ -197,11 +312,20 @@ fn at_most_two_roots_are_trusted() {
     new.add_trusted_root(&old.certificate_pem()).unwrap();
     new.add_trusted_root(&old.certificate_pem()).unwrap();
     new.add_trusted_root(&new.certificate_pem()).unwrap();
-    assert_eq!(new.bundle_pem(), new.certificate_pem() + &old.certificate_pem());
+    assert_eq!(
+        new.bundle_pem(),
+        new.certificate_pem() + &old.certificate_pem()
+    );
     let third = CertificateAuthority::generate(fixed_now()).unwrap();
-    assert!(matches!(new.add_trusted_root(&third.certificate_pem()), Err(CaError::TooManyRoots)));
+    assert!(matches!(
+        new.add_trusted_root(&third.certificate_pem()),
+        Err(CaError::TooManyRoots)
+    ));
     let leaf = issue(&old, AGENT_LIFETIME).unwrap();
-    assert!(matches!(new.add_trusted_root(&leaf.pem), Err(CaError::InvalidRoot)));
+    assert!(matches!(
+        new.add_trusted_root(&leaf.pem),
+        Err(CaError::InvalidRoot)
+    ));
 }
 
 #[test]
@@ -211,7 +335,10 @@ fn root_has_path_length_zero() {
     let constraints = root.basic_constraints().unwrap().unwrap().value;
     assert!(constraints.ca && constraints.path_len_constraint == Some(0));
     assert!(root.extensions().iter().any(|extension| {
-        matches!(extension.parsed_extension(), ParsedExtension::SubjectKeyIdentifier(_))
+        matches!(
+            extension.parsed_extension(),
+            ParsedExtension::SubjectKeyIdentifier(_)
+        )
     }));
     assert_eq!(authority.validity().not_after, fixed_now() + ROOT_LIFETIME);
 }

@@ -10,8 +10,11 @@ use serde_json::json;
 use super::*;
 
 const NOW: u64 = 1_800_000_000;
-const EXPECTED: ExpectedClaims<'static> =
-    ExpectedClaims { issuer: "https://login.example", client_id: "warren", nonce: "n1" };
+const EXPECTED: ExpectedClaims<'static> = ExpectedClaims {
+    issuer: "https://login.example",
+    client_id: "warren",
+    nonce: "n1",
+};
 
 struct TestProvider {
     key: EncodingKey,
@@ -24,7 +27,10 @@ fn provider(kid: &str) -> TestProvider {
     let pkcs8 = pair.to_pkcs8v1().unwrap();
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let jwk = json!({ "kty": "EC", "crv": "P-256", "kid": kid, "x": encode(&public[1..33]), "y": encode(&public[33..]) });
-    TestProvider { key: EncodingKey::from_ec_der(pkcs8.as_ref()), jwk }
+    TestProvider {
+        key: EncodingKey::from_ec_der(pkcs8.as_ref()),
+        jwk,
+    }
 }
 
 fn claims() -> Value {
@@ -32,12 +38,18 @@ fn claims() -> Value {
 }
 
 fn token(provider: &TestProvider, kid: &str, claims: &Value) -> String {
-    let header = Header { kid: Some(kid.to_owned()), ..Header::new(Algorithm::ES256) };
+    let header = Header {
+        kid: Some(kid.to_owned()),
+        ..Header::new(Algorithm::ES256)
+    };
     jsonwebtoken::encode(&header, claims, &provider.key).unwrap()
 }
 
 fn validate(keys: &[&TestProvider], token: &str, now_s: u64) -> Result<Claims, IdTokenError> {
-    let keys = keys.iter().map(|provider| provider.jwk.clone()).collect::<Vec<_>>();
+    let keys = keys
+        .iter()
+        .map(|provider| provider.jwk.clone())
+        .collect::<Vec<_>>();
     Jwks::from_json(&json!({ "keys": keys })).validate(
         token,
         EXPECTED,
@@ -51,14 +63,23 @@ fn invalid_claims_are_rejected() {
     let validate_with = |key: &str, value: Value| {
         let mut claims = claims();
         claims[key] = value;
-        validate(&[&provider], &token(&provider, "a", &claims), NOW).map(|claims| claims["sub"].clone())
+        validate(&[&provider], &token(&provider, "a", &claims), NOW)
+            .map(|claims| claims["sub"].clone())
     };
     assert_eq!(validate_with("aud", json!("warren")), Ok(json!("7")));
     assert_eq!(validate_with("aud", json!(["warren"])), Ok(json!("7")));
     for (key, value, expected) in [
-        ("iss", json!("https://login.example/"), IdTokenError::WrongIssuer),
+        (
+            "iss",
+            json!("https://login.example/"),
+            IdTokenError::WrongIssuer,
+        ),
         ("aud", json!("other"), IdTokenError::WrongAudience),
-        ("aud", json!(["warren", "other"]), IdTokenError::WrongAudience),
+        (
+            "aud",
+            json!(["warren", "other"]),
+            IdTokenError::WrongAudience,
+        ),
         ("azp", json!("other"), IdTokenError::WrongAudience),
         ("nonce", json!("n2"), IdTokenError::WrongNonce),
         ("nonce", json!(null), IdTokenError::WrongNonce),
@@ -66,7 +87,11 @@ fn invalid_claims_are_rejected() {
         ("exp", json!(NOW - 90), IdTokenError::Expired(90)),
         ("iat", json!(NOW + 90), IdTokenError::NotYetValid(90)),
     ] {
-        assert_eq!(validate_with(key, value.clone()), Err(expected), "{key}: {value}");
+        assert_eq!(
+            validate_with(key, value.clone()),
+            Err(expected),
+            "{key}: {value}"
+        );
     }
 }
 
@@ -76,12 +101,21 @@ fn signature_must_match_a_provider_key() {
     let theirs = provider("b");
     let good = token(&ours, "a", &claims());
     assert!(validate(&[&theirs, &ours], &good, NOW).is_ok());
-    assert_eq!(validate(&[&theirs], &good, NOW), Err(IdTokenError::UnknownKey));
+    assert_eq!(
+        validate(&[&theirs], &good, NOW),
+        Err(IdTokenError::UnknownKey)
+    );
     assert_eq!(validate(&[], &good, NOW), Err(IdTokenError::UnknownKey));
     let forged = token(&theirs, "a", &claims());
-    assert_eq!(validate(&[&ours], &forged, NOW), Err(IdTokenError::BadSignature));
+    assert_eq!(
+        validate(&[&ours], &forged, NOW),
+        Err(IdTokenError::BadSignature)
+    );
     let (head, _) = good.rsplit_once('.').unwrap();
-    assert_eq!(validate(&[&ours], &format!("{head}."), NOW), Err(IdTokenError::BadSignature));
+    assert_eq!(
+        validate(&[&ours], &format!("{head}."), NOW),
+        Err(IdTokenError::BadSignature)
+    );
     for text in ["", "a.b.c", "..", &good[..40]] {
         assert!(validate(&[&ours], text, NOW).is_err(), "{text}");
     }
@@ -91,11 +125,19 @@ fn signature_must_match_a_provider_key() {
 #[test]
 fn algorithm_confusion_is_rejected() {
     let provider = provider("a");
-    let header = Header { kid: Some("a".into()), ..Header::new(Algorithm::HS256) };
-    let public = URL_SAFE_NO_PAD.decode(provider.jwk["x"].as_str().unwrap()).unwrap();
+    let header = Header {
+        kid: Some("a".into()),
+        ..Header::new(Algorithm::HS256)
+    };
+    let public = URL_SAFE_NO_PAD
+        .decode(provider.jwk["x"].as_str().unwrap())
+        .unwrap();
     let secret = EncodingKey::from_secret(&public);
     let confused = jsonwebtoken::encode(&header, &claims(), &secret).unwrap();
-    assert_eq!(validate(&[&provider], &confused, NOW), Err(IdTokenError::UnsupportedAlgorithm));
+    assert_eq!(
+        validate(&[&provider], &confused, NOW),
+        Err(IdTokenError::UnsupportedAlgorithm)
+    );
     let shared = json!({ "keys": [{ "kty": "oct", "k": provider.jwk["x"] }] });
     let now = UNIX_EPOCH + Duration::from_secs(NOW);
     assert_eq!(
@@ -104,5 +146,8 @@ fn algorithm_confusion_is_rejected() {
     );
     let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#);
     let unsigned = format!("{none}.{}.", URL_SAFE_NO_PAD.encode(claims().to_string()));
-    assert_eq!(validate(&[&provider], &unsigned, NOW), Err(IdTokenError::UnsupportedAlgorithm));
+    assert_eq!(
+        validate(&[&provider], &unsigned, NOW),
+        Err(IdTokenError::UnsupportedAlgorithm)
+    );
 }

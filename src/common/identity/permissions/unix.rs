@@ -57,7 +57,10 @@ pub fn is_fs_group_dir(metadata: &Metadata) -> bool {
 
 /// Creates a directory and its parents with owner-only access. Existing directories are not changed.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(PRIVATE_DIR_MODE).create(path)
+    DirBuilder::new()
+        .recursive(true)
+        .mode(PRIVATE_DIR_MODE)
+        .create(path)
 }
 
 /// Sets a directory's mode to 0700, unless the process depends on its [`fsGroup`](is_fs_group_dir) for access.
@@ -77,12 +80,18 @@ pub fn make_world_readable(path: &Path) -> io::Result<()> {
 
 /// Syncs the parent directory of `path`, so that the file's directory entry survives a power loss.
 pub fn sync_dir_entry(path: &Path) -> io::Result<()> {
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path
+        .parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()
 }
 
 fn is_in_group_of(metadata: &Metadata) -> bool {
-    let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
+    let mut groups = getgroups()
+        .unwrap_or_default()
+        .into_iter()
+        .chain([getegid()]);
     groups.any(|group| group.as_raw() == metadata.gid())
 }
 
@@ -96,9 +105,17 @@ mod tests {
         std::os::unix::fs::chown(dir.path(), None, Some(getegid().as_raw())).unwrap();
         for (mode, expected) in [(0o770, false), (0o2775, false), (0o2770, true)] {
             fs::set_permissions(dir.path(), Permissions::from_mode(mode)).unwrap();
-            assert_eq!(is_fs_group_dir(&fs::metadata(dir.path()).unwrap()), expected, "{mode:o}");
+            assert_eq!(
+                is_fs_group_dir(&fs::metadata(dir.path()).unwrap()),
+                expected,
+                "{mode:o}"
+            );
         }
         restrict_dir_to_owner(dir.path()).unwrap();
-        assert_eq!(insecure_mode(&fs::metadata(dir.path()).unwrap()), None, "the owner needs no group");
+        assert_eq!(
+            insecure_mode(&fs::metadata(dir.path()).unwrap()),
+            None,
+            "the owner needs no group"
+        );
     }
 }

@@ -40,7 +40,12 @@ fn payload() -> serde_json::Value {
 #[test]
 fn claims_round_trip() {
     let key = TokenKey::generate().unwrap();
-    let org_only = TokenClaims { customer: None, org_only: true, max_uses: None, ..claims() };
+    let org_only = TokenClaims {
+        customer: None,
+        org_only: true,
+        max_uses: None,
+        ..claims()
+    };
     for claims in [claims(), org_only] {
         let text = key.issue(&claims).unwrap();
         assert_eq!(key.verify(&format!(" {text}\n"), at(NOW)).unwrap(), claims);
@@ -51,8 +56,10 @@ fn claims_round_trip() {
 #[test]
 fn token_uses_expected_jwt_claim_names() {
     let key = TokenKey::generate().unwrap();
-    let token =
-        jsonwebtoken::dangerous::insecure_decode::<serde_json::Value>(key.issue(&claims()).unwrap()).unwrap();
+    let token = jsonwebtoken::dangerous::insecure_decode::<serde_json::Value>(
+        key.issue(&claims()).unwrap(),
+    )
+    .unwrap();
     assert_eq!(token.header.alg, Algorithm::EdDSA);
     assert_eq!(
         token.claims,
@@ -66,27 +73,50 @@ fn token_uses_expected_jwt_claim_names() {
 #[test]
 fn validity_period_has_no_leeway() {
     let key = TokenKey::generate().unwrap();
-    let text = key.issue(&TokenClaims { not_before: Some(NOW + 10), ..claims() }).unwrap();
+    let text = key
+        .issue(&TokenClaims {
+            not_before: Some(NOW + 10),
+            ..claims()
+        })
+        .unwrap();
     let verify = |seconds| key.verify(&text, at(seconds));
-    assert!(matches!(verify(NOW + 9), Err(TokenError::NotYetValid { at: when }) if when == at(NOW + 10)));
+    assert!(
+        matches!(verify(NOW + 9), Err(TokenError::NotYetValid { at: when }) if when == at(NOW + 10))
+    );
     assert!(verify(NOW + 10).is_ok());
     assert!(verify(NOW + 3599).is_ok());
-    assert!(matches!(verify(NOW + 3600), Err(TokenError::Expired { at: when }) if when == at(NOW + 3600)));
+    assert!(
+        matches!(verify(NOW + 3600), Err(TokenError::Expired { at: when }) if when == at(NOW + 3600))
+    );
 }
 
 #[test]
 fn foreign_or_tampered_token_has_bad_signature() {
     let key = TokenKey::generate().unwrap();
     let theirs = TokenKey::generate().unwrap().issue(&claims()).unwrap();
-    assert!(matches!(key.verify(&theirs, at(NOW)), Err(TokenError::BadSignature)));
+    assert!(matches!(
+        key.verify(&theirs, at(NOW)),
+        Err(TokenError::BadSignature)
+    ));
 
     let text = key.issue(&claims()).unwrap();
-    let other = key.issue(&TokenClaims { generation: 8, ..claims() }).unwrap();
+    let other = key
+        .issue(&TokenClaims {
+            generation: 8,
+            ..claims()
+        })
+        .unwrap();
     let parts: Vec<_> = text.split('.').zip(other.split('.')).collect();
     let mixed = format!("{}.{}.{}", parts[0].0, parts[1].1, parts[2].0);
-    assert!(matches!(key.verify(&mixed, at(NOW)), Err(TokenError::BadSignature)));
+    assert!(matches!(
+        key.verify(&mixed, at(NOW)),
+        Err(TokenError::BadSignature)
+    ));
     // The signature is checked before the expiry time.
-    assert!(matches!(key.verify(&theirs, at(NOW * 2)), Err(TokenError::BadSignature)));
+    assert!(matches!(
+        key.verify(&theirs, at(NOW * 2)),
+        Err(TokenError::BadSignature)
+    ));
 }
 
 #[test]
@@ -95,21 +125,34 @@ fn other_algorithms_are_rejected() {
     // Algorithm confusion: the public key is used as an HMAC secret.
     let secret = EncodingKey::from_secret(key.verifier.public_key());
     let forged = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &payload(), &secret).unwrap();
-    assert!(matches!(key.verify(&forged, at(NOW)), Err(TokenError::BadSignature)));
+    assert!(matches!(
+        key.verify(&forged, at(NOW)),
+        Err(TokenError::BadSignature)
+    ));
     // {"alg":"none"}
     let body = forged.split('.').nth(1).unwrap();
     let unsigned = format!("eyJhbGciOiJub25lIn0.{body}.");
-    assert!(matches!(key.verify(&unsigned, at(NOW)), Err(TokenError::Malformed)));
+    assert!(matches!(
+        key.verify(&unsigned, at(NOW)),
+        Err(TokenError::Malformed)
+    ));
 }
 
 #[test]
 fn wrong_issuer_or_audience_is_rejected() {
     let key = TokenKey::generate().unwrap();
-    for (claim, value) in [("aud", json!("warren-admin")), ("aud", json!(null)), ("iss", json!("somebody"))] {
+    for (claim, value) in [
+        ("aud", json!("warren-admin")),
+        ("aud", json!(null)),
+        ("iss", json!("somebody")),
+    ] {
         let mut payload = payload();
         payload[claim] = value;
         assert!(
-            matches!(key.verify(&sign(&key, &payload), at(NOW)), Err(TokenError::WrongAudience)),
+            matches!(
+                key.verify(&sign(&key, &payload), at(NOW)),
+                Err(TokenError::WrongAudience)
+            ),
             "{claim}"
         );
     }
@@ -119,29 +162,64 @@ fn wrong_issuer_or_audience_is_rejected() {
 fn unparsable_token_is_malformed() {
     let key = TokenKey::generate().unwrap();
     let text = key.issue(&claims()).unwrap();
-    for invalid in ["", "a.b.c", "hello", &text[..text.len() / 2], &format!("{text}.x"), &"x".repeat(5000)] {
-        assert!(matches!(key.verify(invalid, at(NOW)), Err(TokenError::Malformed)), "{invalid}");
+    for invalid in [
+        "",
+        "a.b.c",
+        "hello",
+        &text[..text.len() / 2],
+        &format!("{text}.x"),
+        &"x".repeat(5000),
+    ] {
+        assert!(
+            matches!(key.verify(invalid, at(NOW)), Err(TokenError::Malformed)),
+            "{invalid}"
+        );
     }
     for claim in ["sub", "jti", "exp", "iat", "gen"] {
         let mut payload = payload();
         payload.as_object_mut().unwrap().remove(claim);
-        assert!(matches!(key.verify(&sign(&key, &payload), at(NOW)), Err(TokenError::Malformed)), "{claim}");
+        assert!(
+            matches!(
+                key.verify(&sign(&key, &payload), at(NOW)),
+                Err(TokenError::Malformed)
+            ),
+            "{claim}"
+        );
     }
-    for (claim, value) in [("exp", json!(-1)), ("exp", json!(u64::MAX)), ("sub", json!("agt-0000000001"))] {
+    for (claim, value) in [
+        ("exp", json!(-1)),
+        ("exp", json!(u64::MAX)),
+        ("sub", json!("agt-0000000001")),
+    ] {
         let mut payload = payload();
         payload[claim] = value;
-        assert!(matches!(key.verify(&sign(&key, &payload), at(NOW)), Err(TokenError::Malformed)), "{claim}");
+        assert!(
+            matches!(
+                key.verify(&sign(&key, &payload), at(NOW)),
+                Err(TokenError::Malformed)
+            ),
+            "{claim}"
+        );
     }
 }
 
 #[test]
 fn conflicting_scopes_are_rejected() {
     let key = TokenKey::generate().unwrap();
-    let both = TokenClaims { org_only: true, ..claims() };
-    assert!(matches!(key.issue(&both), Err(TokenError::ConflictingScope)));
+    let both = TokenClaims {
+        org_only: true,
+        ..claims()
+    };
+    assert!(matches!(
+        key.issue(&both),
+        Err(TokenError::ConflictingScope)
+    ));
     let mut payload = payload();
     payload["org_only"] = true.into();
-    assert!(matches!(key.verify(&sign(&key, &payload), at(NOW)), Err(TokenError::ConflictingScope)));
+    assert!(matches!(
+        key.verify(&sign(&key, &payload), at(NOW)),
+        Err(TokenError::ConflictingScope)
+    ));
 }
 
 #[test]
@@ -150,9 +228,15 @@ fn key_import_requires_same_operator_key() {
     let key = TokenKey::generate().unwrap();
     let stored = key.export(&operator).unwrap();
     let imported = TokenKey::import(&stored, &operator).unwrap();
-    assert!(key.verify(&imported.issue(&claims()).unwrap(), at(NOW)).is_ok());
+    assert!(
+        key.verify(&imported.issue(&claims()).unwrap(), at(NOW))
+            .is_ok()
+    );
     let other = OperatorKey::from_text(&"b".repeat(32)).unwrap();
     let error = TokenKey::import(&stored, &other).unwrap_err();
-    assert!(matches!(error, TokenError::Seal(SealError::WrongKey { .. })), "{error}");
+    assert!(
+        matches!(error, TokenError::Seal(SealError::WrongKey { .. })),
+        "{error}"
+    );
     assert!(!format!("{key:?}").contains("["), "debug shows no bytes");
 }

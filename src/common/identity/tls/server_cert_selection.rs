@@ -22,21 +22,27 @@ pub struct GatewayCertResolver {
 
 impl From<Arc<SwappableKey>> for GatewayCertResolver {
     fn from(internal: Arc<SwappableKey>) -> Self {
-        Self { internal, public: None }
+        Self {
+            internal,
+            public: None,
+        }
     }
 }
 
 impl ResolvesServerCert for GatewayCertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let trusts_internal_ca =
-            || hello.certificate_authorities().is_some_and(|names| names.iter().any(is_internal_root));
+        let trusts_internal_ca = || {
+            hello
+                .certificate_authorities()
+                .is_some_and(|names| names.iter().any(is_internal_root))
+        };
         let internal = self.internal.current();
         Some(match &self.public {
             Some(public) if !trusts_internal_ca() => public.current(),
             // Cross-certificates are for agents that missed a CA rotation. They could confuse other clients.
-            None if internal.cert.len() > 1 && !trusts_internal_ca() => {
-                Arc::new(CertifiedKey::new(internal.cert[..1].to_vec(), internal.key.clone()))
-            }
+            None if internal.cert.len() > 1 && !trusts_internal_ca() => Arc::new(
+                CertifiedKey::new(internal.cert[..1].to_vec(), internal.key.clone()),
+            ),
             _ => internal,
         })
     }

@@ -29,7 +29,9 @@ impl SwappableKey {
     ///
     /// Fails if the chain is empty or malformed, or does not match the key.
     pub fn new(chain_pem: &str, key: PrivateKeyDer<'static>) -> Result<Arc<Self>, TlsError> {
-        Ok(Arc::new(Self { current: ArcSwap::from_pointee(certified_key(chain_pem, key)?) }))
+        Ok(Arc::new(Self {
+            current: ArcSwap::from_pointee(certified_key(chain_pem, key)?),
+        }))
     }
 
     /// Replaces the certificate and key, starting with the next handshake.
@@ -49,7 +51,12 @@ impl SwappableKey {
     /// Returns the current leaf certificate.
     pub fn leaf(&self) -> CertificateDer<'static> {
         // The chain is never empty. If it were, the empty certificate would fail to parse.
-        self.current.load().cert.first().cloned().unwrap_or_else(|| CertificateDer::from(Vec::new()))
+        self.current
+            .load()
+            .cert
+            .first()
+            .cloned()
+            .unwrap_or_else(|| CertificateDer::from(Vec::new()))
     }
 
     /// Returns the validity period of the current leaf certificate.
@@ -67,7 +74,8 @@ impl SwappableKey {
     ///
     /// Fails if `pem` contains no such key.
     pub fn key_from_pem(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
-        PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|source| TlsError::InvalidKeyPem { source })
+        PrivateKeyDer::from_pem_slice(pem.as_bytes())
+            .map_err(|source| TlsError::InvalidKeyPem { source })
     }
 }
 
@@ -78,7 +86,11 @@ impl ResolvesServerCert for SwappableKey {
 }
 
 impl ResolvesClientCert for SwappableKey {
-    fn resolve(&self, _root_hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+    fn resolve(
+        &self,
+        _root_hints: &[&[u8]],
+        _schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
         Some(self.current.load_full())
     }
 
@@ -94,5 +106,6 @@ fn certified_key(chain_pem: &str, key: PrivateKeyDer<'static>) -> Result<Certifi
     if chain.is_empty() {
         return Err(TlsError::NoCertificate);
     }
-    CertifiedKey::from_der(chain, key, &crypto_provider()).map_err(|source| TlsError::KeyMismatch { source })
+    CertifiedKey::from_der(chain, key, &crypto_provider())
+        .map_err(|source| TlsError::KeyMismatch { source })
 }

@@ -50,7 +50,9 @@ impl TrustStore {
     ///
     /// Fails if `roots` is empty.
     pub fn new(roots: RootCertStore) -> Result<Arc<Self>, TlsError> {
-        Ok(Arc::new(Self { current: ArcSwap::from_pointee(Verifiers::new(roots)?) }))
+        Ok(Arc::new(Self {
+            current: ArcSwap::from_pointee(Verifiers::new(roots)?),
+        }))
     }
 
     /// Creates a store that trusts every certificate in `pem`, such as a CA bundle.
@@ -77,7 +79,12 @@ impl TrustStore {
 
     /// Returns the roots that do not belong to a gateway's internal CA.
     pub fn third_party_roots(&self) -> Vec<TrustAnchor<'static>> {
-        self.roots().roots.iter().filter(|root| !is_internal_subject(&root.subject)).cloned().collect()
+        self.roots()
+            .roots
+            .iter()
+            .filter(|root| !is_internal_subject(&root.subject))
+            .cloned()
+            .collect()
     }
 
     /// Returns the current roots.
@@ -87,10 +94,20 @@ impl TrustStore {
 
     /// Returns whether a trusted root signed this DER client certificate, even if it has expired since.
     pub fn has_issued(&self, der: &[u8]) -> bool {
-        let Ok(validity) = Validity::from_der(der) else { return false };
-        let at =
-            UnixTime::since_unix_epoch(validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default());
-        self.current.load().clients.verify_client_cert(&CertificateDer::from(der), &[], at).is_ok()
+        let Ok(validity) = Validity::from_der(der) else {
+            return false;
+        };
+        let at = UnixTime::since_unix_epoch(
+            validity
+                .not_after
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default(),
+        );
+        self.current
+            .load()
+            .clients
+            .verify_client_cert(&CertificateDer::from(der), &[], at)
+            .is_ok()
     }
 
     /// Replaces the roots, starting with the next handshake.
@@ -111,8 +128,13 @@ impl Verifiers {
         }
         let mut internal_roots = roots.subjects();
         internal_roots.retain(is_internal_root);
-        let internal = roots.roots.iter().filter(|root| is_internal_subject(&root.subject));
-        let internal = Arc::new(RootCertStore { roots: internal.cloned().collect() });
+        let internal = roots
+            .roots
+            .iter()
+            .filter(|root| is_internal_subject(&root.subject));
+        let internal = Arc::new(RootCertStore {
+            roots: internal.cloned().collect(),
+        });
         let roots = Arc::new(roots);
         let verifier_error = |source| TlsError::Verifier { source };
         Ok(Self {
@@ -122,9 +144,12 @@ impl Verifiers {
             servers: WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
                 .map_err(verifier_error)?,
-            internal_servers: WebPkiServerVerifier::builder_with_provider(internal, crypto_provider())
-                .build()
-                .ok(),
+            internal_servers: WebPkiServerVerifier::builder_with_provider(
+                internal,
+                crypto_provider(),
+            )
+            .build()
+            .ok(),
             roots,
             internal_roots,
         })
@@ -142,12 +167,20 @@ pub(super) struct ClientVerifier {
 impl ClientVerifier {
     /// Creates a verifier that accepts clients with a trusted certificate or with no certificate.
     pub(super) fn optional(trust: Arc<TrustStore>) -> Arc<Self> {
-        Arc::new(Self { trust, group: None, required: false })
+        Arc::new(Self {
+            trust,
+            group: None,
+            required: false,
+        })
     }
 
     /// Creates a verifier that accepts only agents of `group`.
     pub(super) fn group_members(trust: Arc<TrustStore>, group: GroupId) -> Arc<Self> {
-        Arc::new(Self { trust, group: Some(group), required: true })
+        Arc::new(Self {
+            trust,
+            group: Some(group),
+            required: true,
+        })
     }
 }
 
@@ -167,7 +200,12 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.trust.current.load().clients.verify_client_cert(leaf, intermediates, now)?;
+        let verified =
+            self.trust
+                .current
+                .load()
+                .clients
+                .verify_client_cert(leaf, intermediates, now)?;
         check_peer_group(leaf, self.group, now)?;
         Ok(verified)
     }
@@ -189,8 +227,14 @@ impl ServerVerifier {
     /// Accepts a server whose certificate is valid for the server name. With `group`, it must also be an
     /// agent of that group.
     pub(super) fn new(trust: Arc<TrustStore>, group: Option<GroupId>) -> Arc<Self> {
-        let hints = Some(trust.current.load().internal_roots.clone()).filter(|roots| !roots.is_empty());
-        Arc::new(Self { trust, group, hints, is_internal_only: false })
+        let hints =
+            Some(trust.current.load().internal_roots.clone()).filter(|roots| !roots.is_empty());
+        Arc::new(Self {
+            trust,
+            group,
+            hints,
+            is_internal_only: false,
+        })
     }
 }
 
@@ -200,7 +244,8 @@ pub(super) fn is_internal_root(name: &DistinguishedName) -> bool {
 }
 
 fn is_internal_subject(name: &[u8]) -> bool {
-    name.windows(ROOT_NAME_PREFIX.len()).any(|part| part == ROOT_NAME_PREFIX.as_bytes())
+    name.windows(ROOT_NAME_PREFIX.len())
+        .any(|part| part == ROOT_NAME_PREFIX.as_bytes())
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -218,7 +263,10 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let verifiers = self.trust.current.load();
         let servers = match self.is_internal_only {
-            true => verifiers.internal_servers.as_ref().ok_or(CertificateError::UnknownIssuer)?,
+            true => verifiers
+                .internal_servers
+                .as_ref()
+                .ok_or(CertificateError::UnknownIssuer)?,
             false => &verifiers.servers,
         };
         let verified = servers.verify_server_cert(leaf, intermediates, name, ocsp, now)?;
@@ -234,5 +282,7 @@ fn check_peer_group(leaf: &[u8], group: Option<GroupId>, now: UnixTime) -> Resul
     let now = UNIX_EPOCH + Duration::from_secs(now.as_secs());
     PeerIdentity::from_leaf(leaf, now)
         .and_then(|peer| peer.expect_group(group))
-        .map_err(|error| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
+        .map_err(|error| {
+            Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))
+        })
 }

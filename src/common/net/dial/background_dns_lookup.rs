@@ -45,7 +45,10 @@ impl Resolver {
     /// Creates a resolver that runs at most `max_concurrency` lookups at once.
     pub fn new(max_concurrency: usize) -> Self {
         Self::with_lookup_fn(max_concurrency, |host| {
-            Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
+            Ok((host, 0)
+                .to_socket_addrs()?
+                .map(|address| address.ip())
+                .collect())
         })
     }
 
@@ -75,21 +78,34 @@ impl Resolver {
         let mut in_flight = {
             let mut hosts = self.hosts.lock();
             let state = hosts.entry(host.to_owned()).or_default();
-            let cached = state.cached.as_ref().filter(|(_, at)| at.elapsed() < CACHE_TTL);
+            let cached = state
+                .cached
+                .as_ref()
+                .filter(|(_, at)| at.elapsed() < CACHE_TTL);
             if let Some((addresses, _)) = cached.filter(|(_, at)| at.elapsed() < REFRESH_AGE) {
                 return Ok(addresses.clone());
             }
             // The lookup task is gone if its runtime has shut down.
-            state.in_flight.take_if(|in_flight| in_flight.has_changed().is_err());
-            let in_flight = state.in_flight.get_or_insert_with(|| self.spawn_lookup(host.to_owned()));
+            state
+                .in_flight
+                .take_if(|in_flight| in_flight.has_changed().is_err());
+            let in_flight = state
+                .in_flight
+                .get_or_insert_with(|| self.spawn_lookup(host.to_owned()));
             if let Some((addresses, _)) = cached {
                 return Ok(addresses.clone());
             }
             in_flight.clone()
         };
         let stopped = |_| io::Error::other("the DNS lookup was canceled");
-        let result = in_flight.wait_for(Option::is_some).await.map_err(stopped)?.clone();
-        result.unwrap_or_else(no_addresses_error).map_err(|(kind, message)| io::Error::new(kind, message))
+        let result = in_flight
+            .wait_for(Option::is_some)
+            .await
+            .map_err(stopped)?
+            .clone();
+        result
+            .unwrap_or_else(no_addresses_error)
+            .map_err(|(kind, message)| io::Error::new(kind, message))
     }
 
     fn spawn_lookup(&self, host: String) -> watch::Receiver<Option<LookupResult>> {
@@ -113,7 +129,11 @@ impl Resolver {
         });
         let result = task.await.map_err(io::Error::other).flatten();
         let addresses = result.map_err(|error| (error.kind(), error.to_string()))?;
-        if addresses.is_empty() { no_addresses_error() } else { Ok(addresses) }
+        if addresses.is_empty() {
+            no_addresses_error()
+        } else {
+            Ok(addresses)
+        }
     }
 
     fn record_result(&self, host: &str, result: &LookupResult, elapsed: Duration) {
@@ -129,8 +149,12 @@ impl Resolver {
                 Err(_) => {}
             }
         }
-        let is_cached =
-            |state: &HostState| state.cached.as_ref().is_some_and(|(_, at)| at.elapsed() < CACHE_TTL);
+        let is_cached = |state: &HostState| {
+            state
+                .cached
+                .as_ref()
+                .is_some_and(|(_, at)| at.elapsed() < CACHE_TTL)
+        };
         hosts.retain(|_, state| state.in_flight.is_some() || is_cached(state));
     }
 }
@@ -141,7 +165,9 @@ fn no_addresses_error() -> LookupResult {
 
 impl fmt::Debug for Resolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Resolver").field("hosts", &self.hosts).finish_non_exhaustive()
+        f.debug_struct("Resolver")
+            .field("hosts", &self.hosts)
+            .finish_non_exhaustive()
     }
 }
 
@@ -176,15 +202,25 @@ mod tests {
             assert!(resolver.resolve("db").now_or_never().is_none());
         }
         resolver.resolve("db").await.unwrap();
-        let cached = resolver.resolve("db").now_or_never().expect("cached").unwrap();
-        assert_eq!((cached, lookups.load(Relaxed)), (vec![[10, 0, 0, 0].into()], 1));
+        let cached = resolver
+            .resolve("db")
+            .now_or_never()
+            .expect("cached")
+            .unwrap();
+        assert_eq!(
+            (cached, lookups.load(Relaxed)),
+            (vec![[10, 0, 0, 0].into()], 1)
+        );
     }
 
     #[tokio::test]
     async fn fast_result_is_not_cached() {
         let (resolver, _) = resolver(Duration::ZERO);
         for number in 0..3 {
-            assert_eq!(resolver.resolve("db").await.unwrap(), [IpAddr::from([10, 0, 0, number])]);
+            assert_eq!(
+                resolver.resolve("db").await.unwrap(),
+                [IpAddr::from([10, 0, 0, number])]
+            );
         }
         assert!(resolver.hosts.lock().is_empty());
     }
@@ -192,7 +228,13 @@ mod tests {
     #[tokio::test]
     async fn literal_skips_lookup_and_empty_result_fails() {
         let resolver = Resolver::with_lookup_fn(1, |_| Ok(Vec::new()));
-        assert_eq!(resolver.resolve("::1").await.unwrap(), [IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]);
-        assert_eq!(resolver.resolve("db").await.unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            resolver.resolve("::1").await.unwrap(),
+            [IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]
+        );
+        assert_eq!(
+            resolver.resolve("db").await.unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 }

@@ -35,11 +35,18 @@ pub enum DialError {
     Proxy(#[from] ProxyError),
     #[error("{step} timed out after {}", warren_core::message_formatting::display_duration(*after))]
     Timeout { step: &'static str, after: Duration },
-    #[error("TLS handshake with {host} failed: {}", describe_handshake_failure(failure))]
+    #[error(
+        "TLS handshake with {host} failed: {}",
+        describe_handshake_failure(failure)
+    )]
     Tls { host: String, failure: TlsFailure },
     /// The gateway rejected the upgrade request. `reason` is the code in its `warren-reason` header.
     #[error("the gateway returned HTTP {status}: {body}")]
-    Rejected { status: u16, reason: String, body: String },
+    Rejected {
+        status: u16,
+        reason: String,
+        body: String,
+    },
     /// The response has no `warren-reason` header.
     #[error("{0}")]
     Middlebox(MiddleboxResponse),
@@ -103,14 +110,20 @@ impl DialError {
 
     /// Wraps an error from the TLS handshake with `host`.
     pub fn from_tls_error(host: &str, source: &io::Error) -> Self {
-        Self::Tls { host: host.to_owned(), failure: TlsFailure::from_handshake_error(source) }
+        Self::Tls {
+            host: host.to_owned(),
+            failure: TlsFailure::from_handshake_error(source),
+        }
     }
 
     /// Wraps an error from the upgrade request. It may be a TLS error, because a TLS 1.3 client learns only
     /// after the handshake that the server rejected its certificate.
     pub fn from_upgrade_error(host: &str, source: hyper::Error) -> Self {
         match TlsFailure::find(&source) {
-            Some(failure) => Self::Tls { host: host.to_owned(), failure },
+            Some(failure) => Self::Tls {
+                host: host.to_owned(),
+                failure,
+            },
             None => Self::Upgrade(source),
         }
     }

@@ -55,8 +55,9 @@ pub async fn connect_first_with<F: Future<Output = io::Result<TcpStream>>>(
 /// Alternates IPv6 and IPv4 addresses, starting with the family of the first (RFC 8305, section 4).
 pub(super) fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
-    let (first, second): (Vec<_>, Vec<_>) =
-        addresses.into_iter().partition(|address| address.is_ipv6() == first_is_v6);
+    let (first, second): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|address| address.is_ipv6() == first_is_v6);
     let mut first = first.into_iter();
     let mut second = second.into_iter();
     let mut interleaved = Vec::new();

@@ -18,10 +18,23 @@ pub struct MiddleboxResponse {
 impl MiddleboxResponse {
     /// Summarizes a response. `body` may be truncated.
     pub fn new(status: StatusCode, body: &str) -> Self {
-        let text =
-            if body.trim_start().starts_with('<') { html_title(body).unwrap_or_default() } else { body };
-        let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
-        Self { status, title: words.collect::<Vec<_>>().join(" ").chars().take(MAX_TITLE_CHARS).collect() }
+        let text = if body.trim_start().starts_with('<') {
+            html_title(body).unwrap_or_default()
+        } else {
+            body
+        };
+        let words = text
+            .split(|c: char| c.is_whitespace() || c.is_control())
+            .filter(|word| !word.is_empty());
+        Self {
+            status,
+            title: words
+                .collect::<Vec<_>>()
+                .join(" ")
+                .chars()
+                .take(MAX_TITLE_CHARS)
+                .collect(),
+        }
     }
 }
 
@@ -56,8 +69,14 @@ mod tests {
         let cut = format!("HTTP 403 \"{}\"", &long[..200]);
         for (body, expected) in [
             ("", "HTTP 403 Forbidden"),
-            ("Access was\r\nrevoked.\u{1b}\n", "HTTP 403 \"Access was revoked.\""),
-            ("\n<!DOCTYPE html><TITLE lang=en>\n Blocked\n site</TITLE><p>x", "HTTP 403 \"Blocked site\""),
+            (
+                "Access was\r\nrevoked.\u{1b}\n",
+                "HTTP 403 \"Access was revoked.\"",
+            ),
+            (
+                "\n<!DOCTYPE html><TITLE lang=en>\n Blocked\n site</TITLE><p>x",
+                "HTTP 403 \"Blocked site\"",
+            ),
             ("<html><body>no title", "HTTP 403 Forbidden"),
             ("<html><title", "HTTP 403 Forbidden"),
             (long.as_str(), cut.as_str()),

@@ -95,17 +95,25 @@ impl ViaProxy {
 
     /// The proxy to use for this server, or `None` if the server is on the bypass list.
     pub(crate) fn proxy_for(&self, host: &str, port: u16) -> Option<&Proxy> {
-        let is_bypassed = self.bypass.iter().any(|pattern| pattern.matches(host, None, port));
+        let is_bypassed = self
+            .bypass
+            .iter()
+            .any(|pattern| pattern.matches(host, None, port));
         (!is_bypassed).then_some(&self.proxy)
     }
 }
 
 impl Connector for ViaProxy {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a> {
-        let Some(proxy) = self.proxy_for(host, port) else { return Direct.connect(host, port) };
-        Box::pin(
-            async move { proxy.connect(host, port).await.map_err(|error| error.with_proxy(proxy).into()) },
-        )
+        let Some(proxy) = self.proxy_for(host, port) else {
+            return Direct.connect(host, port);
+        };
+        Box::pin(async move {
+            proxy
+                .connect(host, port)
+                .await
+                .map_err(|error| error.with_proxy(proxy).into())
+        })
     }
 }
 
@@ -117,20 +125,38 @@ impl Proxy {
 
     /// The URL as written in a config file, with the username but without the password.
     pub fn url_without_password(&self) -> String {
-        let user =
-            self.user.as_ref().map(|user| format!("{}@", url::percent_encode(user))).unwrap_or_default();
+        let user = self
+            .user
+            .as_ref()
+            .map(|user| format!("{}@", url::percent_encode(user)))
+            .unwrap_or_default();
         format!("{}://{user}{}", self.protocol.scheme(), self.address)
     }
 
     /// The URL for reqwest, with the current password. Never log it.
     pub(crate) async fn url_with_credentials(&self) -> Result<String, ProxyError> {
-        let credentials = self.load_credentials().await.map_err(|error| error.with_proxy(self))?;
+        let credentials = self
+            .load_credentials()
+            .await
+            .map_err(|error| error.with_proxy(self))?;
         let userinfo = credentials.map(|ProxyCredentials { user, password }| {
-            format!("{}:{}@", url::percent_encode(&user), url::percent_encode(&password))
+            format!(
+                "{}:{}@",
+                url::percent_encode(&user),
+                url::percent_encode(&password)
+            )
         });
         // With `socks5h`, the proxy resolves the server's name.
-        let scheme = if self.protocol == ProxyProtocol::Socks5 { "socks5h" } else { self.protocol.scheme() };
-        Ok(format!("{scheme}://{}{}", userinfo.unwrap_or_default(), self.address))
+        let scheme = if self.protocol == ProxyProtocol::Socks5 {
+            "socks5h"
+        } else {
+            self.protocol.scheme()
+        };
+        Ok(format!(
+            "{scheme}://{}{}",
+            userinfo.unwrap_or_default(),
+            self.address
+        ))
     }
 
     /// The file that the password is read from, if there is one.
@@ -146,15 +172,20 @@ impl Proxy {
     pub(crate) async fn rejects_credentials(&self, host: &str, port: u16) -> bool {
         self.user.is_some()
             && matches!(
-                self.connect(host, port).await.map_err(|error| error.failure),
-                Err(ProxyFailure::BadCredentials { .. } | ProxyFailure::UnsupportedAuthScheme { .. })
+                self.connect(host, port)
+                    .await
+                    .map_err(|error| error.failure),
+                Err(ProxyFailure::BadCredentials { .. }
+                    | ProxyFailure::UnsupportedAuthScheme { .. })
             )
     }
 
     /// Connects to the proxy (5 s timeout) and performs its handshake (10 s timeout).
     async fn connect(&self, host: &str, port: u16) -> Result<Transport, AttemptError> {
         let credentials = self.load_credentials().await?;
-        let connected = Direct.connect(self.address.host(), self.address.port()).await;
+        let connected = Direct
+            .connect(self.address.host(), self.address.port())
+            .await;
         let socket = connected.map_err(AttemptError::unreachable)?;
         let credentials = credentials.as_ref();
         let handshake = async {
@@ -166,33 +197,46 @@ impl Proxy {
                 ProxyProtocol::Http | ProxyProtocol::Https => {
                     http_connect::handshake(&mut socket, host, port, credentials).await?
                 }
-                ProxyProtocol::Socks5 => socks::handshake(&mut socket, host, port, credentials).await?,
+                ProxyProtocol::Socks5 => {
+                    socks::handshake(&mut socket, host, port, credentials).await?
+                }
             }
             Ok::<_, AttemptError>(socket)
         };
         let result = timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await;
-        result.map_err(|_| ProxyFailure::Timeout { after: HANDSHAKE_TIMEOUT })?
+        result.map_err(|_| ProxyFailure::Timeout {
+            after: HANDSHAKE_TIMEOUT,
+        })?
     }
 
     async fn start_tls(&self, socket: Transport) -> Result<Transport, TlsFailure> {
         let name = ServerName::try_from(self.address.host().to_owned());
-        let name =
-            name.map_err(|_| TlsFailure::Other("its hostname is not a valid TLS server name".into()))?;
-        let config = middlebox_client_config(&self.cas).await.map_err(|_| TlsFailure::UnknownIssuer)?;
+        let name = name
+            .map_err(|_| TlsFailure::Other("its hostname is not a valid TLS server name".into()))?;
+        let config = middlebox_client_config(&self.cas)
+            .await
+            .map_err(|_| TlsFailure::UnknownIssuer)?;
         let stream = TlsStream::connect(Arc::new(config), name, socket).await;
-        Ok(Transport::Layered(Box::new(stream.map_err(|error| TlsFailure::from_handshake_error(&error))?)))
+        Ok(Transport::Layered(Box::new(stream.map_err(|error| {
+            TlsFailure::from_handshake_error(&error)
+        })?)))
     }
 
     async fn load_credentials(&self) -> Result<Option<ProxyCredentials>, AttemptError> {
-        let Some(user) = self.user.clone() else { return Ok(None) };
+        let Some(user) = self.user.clone() else {
+            return Ok(None);
+        };
         let password = match &self.password {
             Some(PasswordSource::Inline(password)) => password.clone(),
             Some(PasswordSource::File(path)) => {
                 let unusable = |source| AttemptError::password_file(path, source);
                 let read = timeout(PASSWORD_FILE_TIMEOUT, read_password(path)).await;
-                let password =
-                    read.map_err(|_| unusable(io::ErrorKind::TimedOut.into()))?.map_err(unusable)?;
-                if self.protocol == ProxyProtocol::Socks5 && !socks::is_valid_field_length(&password) {
+                let password = read
+                    .map_err(|_| unusable(io::ErrorKind::TimedOut.into()))?
+                    .map_err(unusable)?;
+                if self.protocol == ProxyProtocol::Socks5
+                    && !socks::is_valid_field_length(&password)
+                {
                     return Err(unusable(io::Error::other(socks::INVALID_PASSWORD_LENGTH)));
                 }
                 password
@@ -223,15 +267,27 @@ impl fmt::Debug for Proxy {
 
 async fn read_password(path: &PathBuf) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path).await?.take(MAX_PASSWORD_FILE_SIZE + 1).read_to_end(&mut bytes).await?;
+    File::open(path)
+        .await?
+        .take(MAX_PASSWORD_FILE_SIZE + 1)
+        .read_to_end(&mut bytes)
+        .await?;
     if bytes.len() as u64 > MAX_PASSWORD_FILE_SIZE {
-        return Err(io::Error::other(format!("the file is larger than {MAX_PASSWORD_FILE_SIZE} bytes")));
+        return Err(io::Error::other(format!(
+            "the file is larger than {MAX_PASSWORD_FILE_SIZE} bytes"
+        )));
     }
     // Editors add a trailing newline. Other whitespace may be part of the password.
-    Ok(warren_core::settings::text_file::decode(bytes)?.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(warren_core::settings::text_file::decode(bytes)?
+        .trim_end_matches(['\r', '\n'])
+        .to_owned())
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 fn format_authority(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }

@@ -10,7 +10,11 @@ pub fn proxy_url() -> Option<(&'static str, String)> {
 /// Like [`proxy_url`], but `None` if `NO_PROXY` lists this server.
 pub fn proxy_url_for(host: &str, port: u16) -> Option<(&'static str, String)> {
     let (bypass, _) = parse_no_proxy(&no_proxy().unwrap_or_default());
-    proxy_url().filter(|_| !bypass.iter().any(|pattern| pattern.matches(host, None, port)))
+    proxy_url().filter(|_| {
+        !bypass
+            .iter()
+            .any(|pattern| pattern.matches(host, None, port))
+    })
 }
 
 /// The value of `NO_PROXY` or `no_proxy`.
@@ -54,7 +58,12 @@ pub fn add_no_proxy_entry(
 
 /// Returns the name and value of the first of these environment variables that is set and not blank.
 fn first_set_variable(names: &[&'static str]) -> Option<(&'static str, String)> {
-    names
-        .iter()
-        .find_map(|&name| Some((name, std::env::var(name).ok().filter(|value| !value.trim().is_empty())?)))
+    names.iter().find_map(|&name| {
+        Some((
+            name,
+            std::env::var(name)
+                .ok()
+                .filter(|value| !value.trim().is_empty())?,
+        ))
+    })
 }

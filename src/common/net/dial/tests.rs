@@ -14,21 +14,36 @@ async fn unresponsive_address_falls_back_to_next() {
     let _filler = TcpStream::connect(black_hole).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let socket = timeout(CONNECT_TIMEOUT, connect_first(vec![black_hole, address])).await.unwrap().unwrap();
+    let socket = timeout(CONNECT_TIMEOUT, connect_first(vec![black_hole, address]))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(socket.peer_addr().unwrap(), address);
 }
 
 #[test]
 fn address_families_are_interleaved() {
     let interleave = |addresses: &[&str]| {
-        let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        happy_eyeballs::interleave_families(addresses).iter().map(ToString::to_string).collect::<Vec<_>>()
+        let addresses = addresses
+            .iter()
+            .map(|address| address.parse().unwrap())
+            .collect();
+        happy_eyeballs::interleave_families(addresses)
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
     };
     let a = "[fd00::1]:1";
     let b = "[fd00::2]:1";
     let c = "[fd00::3]:1";
-    assert_eq!(interleave(&[a, b, c, "10.0.0.1:1", "10.0.0.2:1"]), [a, "10.0.0.1:1", b, "10.0.0.2:1", c]);
-    assert_eq!(interleave(&["10.0.0.1:1", "10.0.0.2:1", a]), ["10.0.0.1:1", a, "10.0.0.2:1"]);
+    assert_eq!(
+        interleave(&[a, b, c, "10.0.0.1:1", "10.0.0.2:1"]),
+        [a, "10.0.0.1:1", b, "10.0.0.2:1", c]
+    );
+    assert_eq!(
+        interleave(&["10.0.0.1:1", "10.0.0.2:1", a]),
+        ["10.0.0.1:1", a, "10.0.0.2:1"]
+    );
     assert_eq!(interleave(&[b, a]), [b, a]);
     assert!(interleave(&[]).is_empty());
 }
@@ -42,9 +57,10 @@ async fn ipv6_only_host_is_reachable() {
     assert_eq!(socket.socket().peer_addr().unwrap(), address);
     // The earlier addresses refuse the connection or are unreachable.
     let dead = ["127.0.0.1:1".parse().unwrap(), "[::1]:1".parse().unwrap()];
-    let socket =
-        connect_first(happy_eyeballs::interleave_families(dead.into_iter().chain([address]).collect()))
-            .await
-            .unwrap();
+    let socket = connect_first(happy_eyeballs::interleave_families(
+        dead.into_iter().chain([address]).collect(),
+    ))
+    .await
+    .unwrap();
     assert_eq!(socket.peer_addr().unwrap(), address);
 }

@@ -15,7 +15,11 @@ pub(super) struct ProxyRoute(Vec<u8>);
 
 impl ProxyRoute {
     pub(super) fn new(server: &str, proxy_url: &str) -> Self {
-        Self(digest::digest(&digest::SHA256, format!("{server} {proxy_url}").as_bytes()).as_ref().to_vec())
+        Self(
+            digest::digest(&digest::SHA256, format!("{server} {proxy_url}").as_bytes())
+                .as_ref()
+                .to_vec(),
+        )
     }
 }
 
@@ -30,7 +34,10 @@ struct RoutePause {
 impl RoutePause {
     fn start(mut backoff: Backoff, now: Instant) -> Self {
         // No jitter: a shorter pause would only add failed logins.
-        Self { until: now + backoff.next_delay(u64::MAX), backoff }
+        Self {
+            until: now + backoff.next_delay(u64::MAX),
+            backoff,
+        }
     }
 }
 
@@ -43,7 +50,9 @@ impl ProxyBackoff {
     /// only one request tries the credentials again.
     pub(super) fn admit(&self, route: &ProxyRoute, now: Instant) -> bool {
         let mut pauses = self.0.lock();
-        let Some(pause) = pauses.get_mut(route) else { return true };
+        let Some(pause) = pauses.get_mut(route) else {
+            return true;
+        };
         let has_ended = now >= pause.until;
         if has_ended {
             *pause = RoutePause::start(pause.backoff, now);
@@ -52,7 +61,10 @@ impl ProxyBackoff {
     }
 
     pub(super) fn record_rejection(&self, route: ProxyRoute, now: Instant) {
-        self.0.lock().entry(route).or_insert_with(|| RoutePause::start(Backoff::REJECTED, now));
+        self.0
+            .lock()
+            .entry(route)
+            .or_insert_with(|| RoutePause::start(Backoff::REJECTED, now));
     }
 
     pub(super) fn reset(&self, route: &ProxyRoute) {
@@ -80,7 +92,10 @@ mod tests {
             }
         }
         assert_eq!(admitted, [0, 10, 30, 70, 150, 310, 610, 910]);
-        assert!(backoff.admit(&ProxyRoute::new("vault:443", "http://user:right@proxy:3128"), start));
+        assert!(backoff.admit(
+            &ProxyRoute::new("vault:443", "http://user:right@proxy:3128"),
+            start
+        ));
         backoff.reset(&route);
         assert!(backoff.admit(&route, start));
     }

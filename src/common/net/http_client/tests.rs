@@ -29,13 +29,22 @@ async fn serve_once(response: &'static str) -> (String, JoinHandle<String>) {
 
 async fn get(url: &str, proxy: ProxySelection<'_>) -> Result<HttpResponse, HttpError> {
     let config = tls::client_config(&CertVerification::Pin([0; 32]), None).unwrap();
-    send(Request::get(url), Vec::new(), ServerTrust::Custom(Arc::new(config)), proxy).await
+    send(
+        Request::get(url),
+        Vec::new(),
+        ServerTrust::Custom(Arc::new(config)),
+        proxy,
+    )
+    .await
 }
 
 #[tokio::test]
 async fn redirect_is_returned_not_followed() {
-    let (address, _) = serve_once("HTTP/1.1 307 Moved\r\nlocation: http://127.0.0.1:1/\r\n\r\n").await;
-    let response = get(&format!("http://{address}/"), ProxySelection::Direct).await.unwrap();
+    let (address, _) =
+        serve_once("HTTP/1.1 307 Moved\r\nlocation: http://127.0.0.1:1/\r\n\r\n").await;
+    let response = get(&format!("http://{address}/"), ProxySelection::Direct)
+        .await
+        .unwrap();
     assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT);
 }
 
@@ -43,19 +52,35 @@ async fn redirect_is_returned_not_followed() {
 async fn body_over_the_limit_is_rejected() {
     let read = async |limit| {
         let (address, _) = serve_once("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello").await;
-        get(&format!("http://{address}/"), ProxySelection::Direct).await.unwrap().read_body(limit).await
+        get(&format!("http://{address}/"), ProxySelection::Direct)
+            .await
+            .unwrap()
+            .read_body(limit)
+            .await
     };
     assert_eq!(read(5).await.unwrap(), b"hello");
-    assert!(matches!(read(4).await, Err(HttpError::BodyTooLarge { limit: 4, .. })));
+    assert!(matches!(
+        read(4).await,
+        Err(HttpError::BodyTooLarge { limit: 4, .. })
+    ));
 }
 
 #[tokio::test]
 async fn errors_omit_the_path_and_credentials_of_the_url() {
     let (closes, _) = serve_once("").await;
     for (url, expected) in [
-        ("http://127.0.0.1:1/hunter2".to_owned(), "failed to connect to 127.0.0.1:1: ".to_owned()),
-        (format!("http://{closes}/?hunter2"), format!("request to {closes} failed: ")),
-        ("http://user:hunter2@127.0.0.1:1/".to_owned(), "the request has an invalid URL".to_owned()),
+        (
+            "http://127.0.0.1:1/hunter2".to_owned(),
+            "failed to connect to 127.0.0.1:1: ".to_owned(),
+        ),
+        (
+            format!("http://{closes}/?hunter2"),
+            format!("request to {closes} failed: "),
+        ),
+        (
+            "http://user:hunter2@127.0.0.1:1/".to_owned(),
+            "the request has an invalid URL".to_owned(),
+        ),
     ] {
         let error = get(&url, ProxySelection::Direct).await.unwrap_err();
         assert!(error.to_string().starts_with(&expected), "{error}");
@@ -66,10 +91,18 @@ async fn errors_omit_the_path_and_credentials_of_the_url() {
 #[tokio::test]
 async fn proxy_receives_its_credentials_and_errors_omit_them() {
     let (address, head) = serve_once("HTTP/1.1 407 Denied\r\n\r\n").await;
-    let via = ViaProxy::new(format!("http://us%40er:p%2541@{address}").parse().unwrap(), Vec::new());
-    let error = get("https://vault.example/v1", ProxySelection::Configured(&via)).await.unwrap_err();
+    let via = ViaProxy::new(
+        format!("http://us%40er:p%2541@{address}").parse().unwrap(),
+        Vec::new(),
+    );
+    let error = get("https://vault.example/v1", ProxySelection::Configured(&via))
+        .await
+        .unwrap_err();
     let expected = format!("authentication with proxy http://{address} failed; ");
-    assert!(error.to_string().starts_with(&expected) && !error.to_string().contains("41@"), "{error}");
+    assert!(
+        error.to_string().starts_with(&expected) && !error.to_string().contains("41@"),
+        "{error}"
+    );
     let head = head.await.unwrap();
     assert!(head.starts_with("CONNECT vault.example:443 "), "{head}");
     // us@er:p%41
@@ -103,7 +136,9 @@ async fn only_rejected_proxy_credentials_pause_requests() {
         let requests = async {
             for path in 0..3 {
                 let url = format!("https://vault{case}.example/{path}");
-                let error = get(&url, ProxySelection::Configured(&via)).await.unwrap_err();
+                let error = get(&url, ProxySelection::Configured(&via))
+                    .await
+                    .unwrap_err();
                 assert_eq!(
                     matches!(error, HttpError::ProxyAuth { .. }),
                     is_rejection,
@@ -120,9 +155,16 @@ async fn only_rejected_proxy_credentials_pause_requests() {
 
 #[test]
 fn plaintext_loopback_and_bypassed_servers_are_not_proxied() {
-    let via = ViaProxy::new("proxy.example:3128".parse().unwrap(), vec!["*.corp".parse().unwrap()]);
-    let is_proxied =
-        |url: &str| ProxySelection::Configured(&via).for_url(&url.parse().unwrap()).unwrap().is_some();
+    let via = ViaProxy::new(
+        "proxy.example:3128".parse().unwrap(),
+        vec!["*.corp".parse().unwrap()],
+    );
+    let is_proxied = |url: &str| {
+        ProxySelection::Configured(&via)
+            .for_url(&url.parse().unwrap())
+            .unwrap()
+            .is_some()
+    };
     assert!(is_proxied("https://vault.example"));
     for url in [
         "http://vault.example",

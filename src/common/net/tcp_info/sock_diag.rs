@@ -29,7 +29,11 @@ const MESSAGE_SIZE: usize = 72;
 
 pub(super) fn query(endpoints: &TcpEndpoints) -> io::Result<TcpInfo> {
     let protocol = Some(Protocol::from(NETLINK_SOCK_DIAG));
-    let mut socket = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM.nonblocking(), protocol)?;
+    let mut socket = Socket::new(
+        Domain::from(AF_NETLINK),
+        Type::DGRAM.nonblocking(),
+        protocol,
+    )?;
     // The kernel queues its reply before `send` returns.
     socket.send(&encode_request(endpoints))?;
     let mut reply = [0; 2048];
@@ -82,7 +86,9 @@ fn decode_reply(reply: &[u8]) -> Option<TcpInfo> {
     let name = find_attribute(attributes, INET_DIAG_CONG)?;
     let u32_at = |offset| field(info, offset).map(u32::from_ne_bytes);
     Some(TcpInfo {
-        congestion_control: String::from_utf8_lossy(name).trim_end_matches('\0').to_owned(),
+        congestion_control: String::from_utf8_lossy(name)
+            .trim_end_matches('\0')
+            .to_owned(),
         mss: u32_at(16)?,
         rtt: Duration::from_micros(u32_at(68)?.into()),
         segments_retransmitted: u32_at(100)?,

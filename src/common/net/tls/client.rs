@@ -56,17 +56,25 @@ pub async fn connect_with_client_cert(
         config.client_auth_cert_resolver = resolver;
         if let Some(policy) = anchors {
             let inner = verifier(verification, Arc::new(default_provider()))?;
-            let combined = Arc::new(PolicyVerifier { inner, policy, rejection: OnceLock::new() });
-            config.dangerous().set_certificate_verifier(combined.clone());
+            let combined = Arc::new(PolicyVerifier {
+                inner,
+                policy,
+                rejection: OnceLock::new(),
+            });
+            config
+                .dangerous()
+                .set_certificate_verifier(combined.clone());
             policy_verifier = Some(combined);
         }
     }
-    TlsStream::connect(Arc::new(config), name, socket).await.map_err(|error| {
-        match policy_verifier.and_then(|verifier| verifier.rejection.get().cloned()) {
-            Some(failure) => TargetTlsError::Untrusted(failure),
-            None => TargetTlsError::Handshake(TlsFailure::from_handshake_error(&error)),
-        }
-    })
+    TlsStream::connect(Arc::new(config), name, socket)
+        .await
+        .map_err(|error| {
+            match policy_verifier.and_then(|verifier| verifier.rejection.get().cloned()) {
+                Some(failure) => TargetTlsError::Untrusted(failure),
+                None => TargetTlsError::Handshake(TlsFailure::from_handshake_error(&error)),
+            }
+        })
 }
 
 /// Builds a TLS 1.2 configuration and server name for an [`EmbeddedHandshake`](super::EmbeddedHandshake). SQL
@@ -80,7 +88,10 @@ pub fn tls12_client_config(
     verification: &CertVerification,
 ) -> Result<(Arc<ClientConfig>, ServerName<'static>), TargetTlsError> {
     let name = server_name(host)?;
-    Ok((Arc::new(config_for_versions(verification, &[&TLS12])?), name))
+    Ok((
+        Arc::new(config_for_versions(verification, &[&TLS12])?),
+        name,
+    ))
 }
 
 /// Builds a configuration for TLS 1.2 and 1.3 without a client certificate.
@@ -93,7 +104,10 @@ pub fn client_config(
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
     let mut config = config_for_versions(verification, &[&TLS13, &TLS12])?;
-    config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
+    config.alpn_protocols = alpn
+        .into_iter()
+        .map(|name| name.as_bytes().to_vec())
+        .collect();
     Ok(config)
 }
 
@@ -101,7 +115,9 @@ pub fn client_config(
 pub(crate) async fn client_config_with_current_roots(
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
-    let roots = tokio::task::spawn_blocking(current_system_roots).await.map_err(|_| TargetTlsError::Roots)?;
+    let roots = tokio::task::spawn_blocking(current_system_roots)
+        .await
+        .map_err(|_| TargetTlsError::Roots)?;
     config_with_system_roots(roots, alpn)
 }
 
@@ -111,9 +127,15 @@ pub(crate) async fn client_config_with_current_roots(
 /// # Errors
 ///
 /// Fails if there are no CA certificates at all.
-pub async fn middlebox_client_config(cas: &[TrustAnchor<'static>]) -> Result<ClientConfig, TargetTlsError> {
-    let system = tokio::task::spawn_blocking(system_roots).await.map_err(|_| TargetTlsError::Roots)?;
-    let roots = RootCertStore { roots: cas.iter().chain(&system.roots).cloned().collect() };
+pub async fn middlebox_client_config(
+    cas: &[TrustAnchor<'static>],
+) -> Result<ClientConfig, TargetTlsError> {
+    let system = tokio::task::spawn_blocking(system_roots)
+        .await
+        .map_err(|_| TargetTlsError::Roots)?;
+    let roots = RootCertStore {
+        roots: cas.iter().chain(&system.roots).cloned().collect(),
+    };
     config_with_system_roots(Arc::new(roots), Some("http/1.1"))
 }
 
@@ -139,8 +161,12 @@ fn config_for_versions(
     let provider = Arc::new(default_provider());
     let verifier = verifier(verification, provider.clone())?;
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-    let builder = builder.map_err(|error| TargetTlsError::Handshake(TlsFailure::from_rustls(&error)))?;
-    let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    let builder =
+        builder.map_err(|error| TargetTlsError::Handshake(TlsFailure::from_rustls(&error)))?;
+    let mut config = builder
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth();
     // A resumed session presents no certificate to verify.
     config.resumption = Resumption::disabled();
     Ok(config)
@@ -150,7 +176,12 @@ fn config_for_versions(
 /// `None` if none is defined for its signature algorithm, as for Ed25519.
 pub fn channel_binding(leaf: &[u8]) -> Option<Vec<u8>> {
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
-    let algorithm = match certificate.signature_algorithm.algorithm.to_id_string().as_str() {
+    let algorithm = match certificate
+        .signature_algorithm
+        .algorithm
+        .to_id_string()
+        .as_str()
+    {
         // RSA and ECDSA signature OIDs. The RFC replaces MD5 and SHA-1 with SHA-256.
         "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => &digest::SHA384,
         "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => &digest::SHA512,

@@ -37,17 +37,27 @@ impl ClientCertificate {
     /// # Errors
     ///
     /// Fails if the certificate or the key is missing or unusable, or if they do not match.
-    pub fn from_pem(pem: &[u8], anchors: Option<Arc<SecretPolicy>>) -> Result<Self, ClientCertificateError> {
+    pub fn from_pem(
+        pem: &[u8],
+        anchors: Option<Arc<SecretPolicy>>,
+    ) -> Result<Self, ClientCertificateError> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-        let chain =
-            chain.ok().filter(|chain| !chain.is_empty()).ok_or(ClientCertificateError::Certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(pem).ok().and_then(|key| any_supported_type(&key).ok());
+        let chain = chain
+            .ok()
+            .filter(|chain| !chain.is_empty())
+            .ok_or(ClientCertificateError::Certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(pem)
+            .ok()
+            .and_then(|key| any_supported_type(&key).ok());
         let certified_key = CertifiedKey::new(chain, key.ok_or(ClientCertificateError::Key)?);
         // Leave all other validation to the server. Many accept X.509 v1 certificates, which rustls cannot
         // parse.
         if certified_key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
             return Err(ClientCertificateError::Mismatch);
         }
-        Ok(Self { resolver: Arc::new(certified_key.into()), anchors })
+        Ok(Self {
+            resolver: Arc::new(certified_key.into()),
+            anchors,
+        })
     }
 }

@@ -45,18 +45,26 @@ pub enum TlsFailure {
     Expired(SystemTime),
     #[error("the server certificate is not yet valid (valid from {}); check the clocks on both hosts", display_timestamp(*.0))]
     NotYetValid(SystemTime),
-    #[error("the server certificate does not match the hostname `{expected}` (it is valid for {presented})")]
+    #[error(
+        "the server certificate does not match the hostname `{expected}` (it is valid for {presented})"
+    )]
     WrongName { expected: String, presented: String },
-    #[error("the server certificate does not match the hostname, because it has no subject alternative name")]
+    #[error(
+        "the server certificate does not match the hostname, because it has no subject alternative name"
+    )]
     NoSubjectAltName,
     #[error("the server certificate is an X.509 v1 certificate")]
     Version1,
     #[error("the server certificate is a CA certificate (CA:TRUE)")]
     CaCertificate,
     /// Holds the SHA-256 fingerprint of the presented certificate, in hexadecimal.
-    #[error("the server certificate does not match the pinned fingerprint (its SHA-256 fingerprint is {0})")]
+    #[error(
+        "the server certificate does not match the pinned fingerprint (its SHA-256 fingerprint is {0})"
+    )]
     WrongPin(String),
-    #[error("the server supports no acceptable TLS protocol version; enable TLS 1.2 and 1.3 on the server")]
+    #[error(
+        "the server supports no acceptable TLS protocol version; enable TLS 1.2 and 1.3 on the server"
+    )]
     ProtocolVersion,
     #[error("the server did not respond with TLS; check the port")]
     NotTls,
@@ -88,7 +96,10 @@ impl TlsFailure {
                 return Some(found.clone());
             }
             // An io::Error's source is its inner error's source, not the inner error.
-            error = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            error = match error
+                .downcast_ref::<io::Error>()
+                .and_then(io::Error::get_ref)
+            {
                 Some(inner) => inner,
                 None => error.source()?,
             };
@@ -153,7 +164,9 @@ impl TlsFailure {
                 "; trust the certificate or its issuer with the resource's `tls=ca:SECRET`, or use `tls=pin:SHA256`"
             }
             Self::WrongName { .. } => "; use that name for the target, or use `tls=pin:SHA256`",
-            Self::WrongPin(_) => "; if the certificate was replaced, update the resource's `tls=pin:SHA256`",
+            Self::WrongPin(_) => {
+                "; if the certificate was replaced, update the resource's `tls=pin:SHA256`"
+            }
             Self::NotTls | Self::Closed => ", and the resource's `tls` setting",
             _ => "",
         }
@@ -181,8 +194,12 @@ impl TlsFailure {
             E::PeerIncompatible(error) => {
                 Self::Other(format!("the server is incompatible: {}", to_words(error)))
             }
-            E::PeerMisbehaved(error) => Self::Other(format!("TLS protocol violation: {}", to_words(error))),
-            E::InvalidMessage(error) => Self::Other(format!("invalid TLS message: {}", to_words(error))),
+            E::PeerMisbehaved(error) => {
+                Self::Other(format!("TLS protocol violation: {}", to_words(error)))
+            }
+            E::InvalidMessage(error) => {
+                Self::Other(format!("invalid TLS message: {}", to_words(error)))
+            }
             other => Self::Other(format!("TLS error: {}", to_words(other))),
         }
     }
@@ -196,29 +213,40 @@ impl TlsFailure {
             E::UnknownIssuer | E::BadSignature => Self::UnknownIssuer,
             E::ExpiredContext { not_after, .. } => Self::Expired(time(not_after)),
             E::NotValidYetContext { not_before, .. } => Self::NotYetValid(time(not_before)),
-            E::NotValidForNameContext { presented, .. } if presented.is_empty() => Self::NoSubjectAltName,
-            E::NotValidForNameContext { expected, presented } => {
+            E::NotValidForNameContext { presented, .. } if presented.is_empty() => {
+                Self::NoSubjectAltName
+            }
+            E::NotValidForNameContext {
+                expected,
+                presented,
+            } => {
                 // webpki lists them as `DnsName("db")` and `IpAddress(10.0.0.1)`.
                 let names = presented.iter().map(|name| {
-                    name.split_once('(').map_or(name.as_str(), |(_, inner)| inner.trim_matches(['"', ')']))
+                    name.split_once('(')
+                        .map_or(name.as_str(), |(_, inner)| inner.trim_matches(['"', ')']))
                 });
                 let presented = sanitize(&names.collect::<Vec<_>>().join(", "));
-                Self::WrongName { expected: expected.to_str().into_owned(), presented }
+                Self::WrongName {
+                    expected: expected.to_str().into_owned(),
+                    presented,
+                }
             }
             E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
                 invalid("its extended key usage does not include server authentication".to_owned())
             }
-            E::UnsupportedSignatureAlgorithmContext { .. } => {
-                invalid("it is signed with an unsupported algorithm, such as SHA-1; reissue it".to_owned())
+            E::UnsupportedSignatureAlgorithmContext { .. } => invalid(
+                "it is signed with an unsupported algorithm, such as SHA-1; reissue it".to_owned(),
+            ),
+            E::Other(OtherError(other)) => {
+                match (other.downcast_ref::<Self>(), other.to_string().as_str()) {
+                    (Some(failure), _) => failure.clone(),
+                    // rustls does not export webpki's error type.
+                    (None, "CaUsedAsEndEntity") => Self::CaCertificate,
+                    (None, "UnsupportedCertVersion") => Self::Version1,
+                    (None, text) if text == format!("{other:?}") => invalid(to_words(other)),
+                    (None, text) => invalid(text.to_owned()),
+                }
             }
-            E::Other(OtherError(other)) => match (other.downcast_ref::<Self>(), other.to_string().as_str()) {
-                (Some(failure), _) => failure.clone(),
-                // rustls does not export webpki's error type.
-                (None, "CaUsedAsEndEntity") => Self::CaCertificate,
-                (None, "UnsupportedCertVersion") => Self::Version1,
-                (None, text) if text == format!("{other:?}") => invalid(to_words(other)),
-                (None, text) => invalid(text.to_owned()),
-            },
             other => invalid(to_words(other)),
         }
     }
@@ -255,7 +283,10 @@ pub(super) fn sanitize(text: &str) -> String {
 /// Spells out the name of an enum variant: `BadEncoding` becomes `bad encoding`.
 fn to_words(variant: &dyn Debug) -> String {
     let mut words = String::new();
-    for character in format!("{variant:?}").chars().take_while(char::is_ascii_alphanumeric) {
+    for character in format!("{variant:?}")
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+    {
         if character.is_ascii_uppercase() && !words.is_empty() {
             words.push(' ');
         }
@@ -270,19 +301,32 @@ mod tests {
 
     #[test]
     fn only_tls_errors_are_reworded() {
-        let described = |error: rustls::Error| describe_tls_error(io::Error::other(error)).to_string();
+        let described =
+            |error: rustls::Error| describe_tls_error(io::Error::other(error)).to_string();
         for (error, expected) in [
-            (CertificateError::UnknownIssuer.into(), "the server certificate is signed by an untrusted CA"),
-            (CertificateError::BadEncoding.into(), "invalid server certificate: bad encoding"),
+            (
+                CertificateError::UnknownIssuer.into(),
+                "the server certificate is signed by an untrusted CA",
+            ),
+            (
+                CertificateError::BadEncoding.into(),
+                "invalid server certificate: bad encoding",
+            ),
             (
                 InvalidMessage::InvalidContentType.into(),
                 "the server did not respond with TLS; check the port",
             ),
-            (InvalidMessage::MissingData("x").into(), "invalid TLS message: missing data"),
+            (
+                InvalidMessage::MissingData("x").into(),
+                "invalid TLS message: missing data",
+            ),
             (rustls::Error::DecryptError, "TLS error: decrypt error"),
         ] {
             assert_eq!(described(error), expected);
         }
-        assert_eq!(describe_tls_error(io::Error::other("reset")).to_string(), "reset");
+        assert_eq!(
+            describe_tls_error(io::Error::other("reset")).to_string(),
+            "reset"
+        );
     }
 }

@@ -10,8 +10,8 @@ use aws_lc_rs::signature::{
     UnparsedPublicKey,
 };
 use rustls::{
-    CertificateError, Error, SignatureScheme, client::verify_server_name, crypto::WebPkiSupportedAlgorithms,
-    server::ParsedCertificate,
+    CertificateError, Error, SignatureScheme, client::verify_server_name,
+    crypto::WebPkiSupportedAlgorithms, server::ParsedCertificate,
 };
 use rustls_pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use x509_parser::{
@@ -40,11 +40,18 @@ pub(super) fn is_legacy_issued_by(
         return false;
     }
     // The algorithm is followed by a bit string, whose first byte counts unused bits (RFC 5280, section 4.1).
-    let bits = Any::from_der(&anchor.subject_public_key_info).ok().and_then(|(rest, _)| contents(rest));
-    let Some([0, key @ ..]) = bits else { return false };
+    let bits = Any::from_der(&anchor.subject_public_key_info)
+        .ok()
+        .and_then(|(rest, _)| contents(rest));
+    let Some([0, key @ ..]) = bits else {
+        return false;
+    };
     let message = leaf.tbs_certificate.as_ref();
     let signature = &*leaf.signature_value.data;
-    algorithms.all.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+    algorithms
+        .all
+        .iter()
+        .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 /// Checks the validity period, the key usage and the name of a certificate whose issuer is trusted. The common
@@ -56,7 +63,9 @@ pub(super) fn check_properties(
     time: UnixTime,
 ) -> Result<(), Error> {
     let unix = |time: ASN1Time| {
-        UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)))
+        UnixTime::since_unix_epoch(Duration::from_secs(
+            time.timestamp().try_into().unwrap_or(0),
+        ))
     };
     let not_before = unix(leaf.validity().not_before);
     let not_after = unix(leaf.validity().not_after);
@@ -66,7 +75,10 @@ pub(super) fn check_properties(
     if time > not_after {
         return Err(CertificateError::ExpiredContext { time, not_after }.into());
     }
-    if !leaf.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth)) {
+    if !leaf
+        .extended_key_usage()
+        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
+    {
         return Err(CertificateError::InvalidPurpose.into());
     }
     if leaf.version() != X509Version::V1 || !leaf.extensions().is_empty() {
@@ -76,12 +88,20 @@ pub(super) fn check_properties(
             return verify_server_name(&parsed, name);
         }
     }
-    let common_name = leaf.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+    let common_name = leaf
+        .subject()
+        .iter_common_name()
+        .last()
+        .and_then(|name| name.as_str().ok());
     if common_name.is_some_and(|pattern| matches_common_name(pattern, name)) {
         return Ok(());
     }
     let presented = common_name.map(str::to_owned).into_iter().collect();
-    Err(CertificateError::NotValidForNameContext { expected: name.to_owned(), presented }.into())
+    Err(CertificateError::NotValidForNameContext {
+        expected: name.to_owned(),
+        presented,
+    }
+    .into())
 }
 
 /// Whether `name` equals `pattern`, whose first label may be `*` if at least two more follow.
@@ -91,7 +111,9 @@ fn matches_common_name(pattern: &str, name: &ServerName<'_>) -> bool {
     match (pattern.strip_prefix("*."), name) {
         (Some(domain), ServerName::DnsName(_)) => {
             domain.contains('.')
-                && text.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))
+                && text
+                    .split_once('.')
+                    .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))
         }
         _ => pattern.eq_ignore_ascii_case(text),
     }
@@ -112,7 +134,9 @@ pub(super) fn is_signature_valid(
     algorithms: &WebPkiSupportedAlgorithms,
     allows_short_rsa: bool,
 ) -> bool {
-    let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
+    let Ok((_, leaf)) = X509Certificate::from_der(leaf) else {
+        return false;
+    };
     let key = &*leaf.public_key().subject_public_key.data;
     let legacy_rsa = match scheme {
         _ if !allows_short_rsa => None,
@@ -120,10 +144,18 @@ pub(super) fn is_signature_valid(
         SignatureScheme::RSA_PKCS1_SHA512 => Some(&RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY),
         _ => None,
     };
-    let is_valid_legacy = legacy_rsa
-        .is_some_and(|legacy_rsa| UnparsedPublicKey::new(legacy_rsa, key).verify(message, signature).is_ok());
-    let mut candidates = algorithms.mapping.iter().filter(|(of, _)| *of == scheme).flat_map(|(_, all)| *all);
-    is_valid_legacy || candidates.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+    let is_valid_legacy = legacy_rsa.is_some_and(|legacy_rsa| {
+        UnparsedPublicKey::new(legacy_rsa, key)
+            .verify(message, signature)
+            .is_ok()
+    });
+    let mut candidates = algorithms
+        .mapping
+        .iter()
+        .filter(|(of, _)| *of == scheme)
+        .flat_map(|(_, all)| *all);
+    is_valid_legacy
+        || candidates.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 #[cfg(test)]
@@ -156,8 +188,9 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
         let (_, parsed) = X509Certificate::from_der(&leaf).unwrap();
         let message = parsed.tbs_certificate.as_ref();
         let signature = &*parsed.signature_value.data;
-        let is_valid =
-            |scheme, message| is_signature_valid(&leaf, scheme, signature, message, &algorithms, true);
+        let is_valid = |scheme, message| {
+            is_signature_valid(&leaf, scheme, signature, message, &algorithms, true)
+        };
         assert!(!is_signature_valid(
             &leaf,
             SignatureScheme::RSA_PKCS1_SHA256,

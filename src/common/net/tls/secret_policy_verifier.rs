@@ -45,7 +45,10 @@ impl TlsPeer {
     }
 
     fn with_chain(chain: Vec<CertificateDer<'static>>) -> Self {
-        Self { chain, trusted: Mutex::default() }
+        Self {
+            chain,
+            trusted: Mutex::default(),
+        }
     }
 
     /// Checks that the server's certificate is pinned by `policy`, or is valid for `server_name` under the
@@ -56,13 +59,18 @@ impl TlsPeer {
     /// Returns what is wrong with the certificate.
     pub fn verify(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> Result<(), TlsFailure> {
         let mut trusted = self.trusted.lock();
-        if trusted.iter().any(|(cached, name)| cached == policy && name == server_name) {
+        if trusted
+            .iter()
+            .any(|(cached, name)| cached == policy && name == server_name)
+        {
             return Ok(());
         }
         let (Some((leaf, intermediates)), Ok(name)) =
             (self.chain.split_first(), ServerName::try_from(server_name))
         else {
-            return Err(TlsFailure::Other("the server has no certificate or no valid name".to_owned()));
+            return Err(TlsFailure::Other(
+                "the server has no certificate or no valid name".to_owned(),
+            ));
         };
         verify_chain(policy, leaf, intermediates, &name)?;
         trusted.insert(0, (policy.clone(), server_name.to_owned()));
@@ -78,18 +86,28 @@ fn verify_chain(
     name: &ServerName<'_>,
 ) -> Result<(), TlsFailure> {
     let fingerprint = digest::digest(&digest::SHA256, leaf);
-    if policy.server_pins.iter().any(|ServerPin(pin)| fingerprint.as_ref() == pin) {
+    if policy
+        .server_pins
+        .iter()
+        .any(|ServerPin(pin)| fingerprint.as_ref() == pin)
+    {
         return Ok(());
     }
     let provider = Arc::new(default_provider());
     let verifier = match &policy.server_ca {
-        Some(pem) => parse_roots(pem).and_then(|roots| ca_verifier(roots, RootsOrigin::Configured, provider)),
-        None if policy.server_pins.is_empty() => ca_verifier(system_roots(), RootsOrigin::System, provider),
+        Some(pem) => {
+            parse_roots(pem).and_then(|roots| ca_verifier(roots, RootsOrigin::Configured, provider))
+        }
+        None if policy.server_pins.is_empty() => {
+            ca_verifier(system_roots(), RootsOrigin::System, provider)
+        }
         None => return Err(wrong_pin(leaf)),
     };
     let verifier = verifier.map_err(|_| TlsFailure::UnknownIssuer)?;
     let result = verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now());
-    result.map(drop).map_err(|error| TlsFailure::from_rustls(&error))
+    result
+        .map(drop)
+        .map_err(|error| TlsFailure::from_rustls(&error))
 }
 
 /// A server certificate verifier that requires both `inner` and a secret's policy to trust the server. It
@@ -111,7 +129,9 @@ impl ServerCertVerifier for PolicyVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now)?;
+        let verified = self
+            .inner
+            .verify_server_cert(leaf, intermediates, name, ocsp, now)?;
         match verify_chain(&self.policy, leaf, intermediates, name) {
             Ok(()) => Ok(verified),
             Err(failure) => Err(self.rejection.get_or_init(|| failure).clone().into_rustls()),
@@ -129,13 +149,30 @@ mod tests {
 
     #[test]
     fn server_is_trusted_only_by_policy_anchors() {
-        let [own, other] =
-            [(); 2].map(|()| generate_simple_self_signed(["db.corp".to_owned()]).unwrap().cert);
-        let pin = |leaf: &[u8]| ServerPin(digest::digest(&digest::SHA256, leaf).as_ref().try_into().unwrap());
+        let [own, other] = [(); 2].map(|()| {
+            generate_simple_self_signed(["db.corp".to_owned()])
+                .unwrap()
+                .cert
+        });
+        let pin = |leaf: &[u8]| {
+            ServerPin(
+                digest::digest(&digest::SHA256, leaf)
+                    .as_ref()
+                    .try_into()
+                    .unwrap(),
+            )
+        };
         let peer = TlsPeer::with_chain(vec![own.der().clone()]);
         let trusts = |server_ca: Option<String>, server_pins: Vec<ServerPin>, name: &str| {
-            peer.verify(&Arc::new(SecretPolicy { server_ca, server_pins, ..SecretPolicy::default() }), name)
-                .is_ok()
+            peer.verify(
+                &Arc::new(SecretPolicy {
+                    server_ca,
+                    server_pins,
+                    ..SecretPolicy::default()
+                }),
+                name,
+            )
+            .is_ok()
         };
         assert!(trusts(Some(own.pem()), vec![], "db.corp"));
         assert!(!trusts(Some(own.pem()), vec![], "other.corp"));
@@ -143,7 +180,11 @@ mod tests {
         assert!(trusts(None, vec![pin(own.der())], "other.corp"));
         assert!(!trusts(None, vec![pin(other.der())], "db.corp"));
         assert!(!trusts(None, vec![], "db.corp"));
-        assert!(TlsPeer::with_chain(Vec::new()).verify(&Arc::default(), "db.corp").is_err());
+        assert!(
+            TlsPeer::with_chain(Vec::new())
+                .verify(&Arc::default(), "db.corp")
+                .is_err()
+        );
     }
 
     #[test]

@@ -53,7 +53,10 @@ impl TlsStream {
     }
 
     /// Performs a server handshake.
-    pub async fn accept(config: Arc<ServerConfig>, socket: impl Into<Transport>) -> io::Result<Self> {
+    pub async fn accept(
+        config: Arc<ServerConfig>,
+        socket: impl Into<Transport>,
+    ) -> io::Result<Self> {
         let handshake = Box::pin(TlsAcceptor::from(config).accept(ReadAhead::new(socket)));
         Ok(Self::new(handshake.await?))
     }
@@ -65,11 +68,15 @@ impl TlsStream {
     ) -> io::Result<Self> {
         // Boxed, so that the state of the handshake does not enlarge the caller's future.
         Box::pin(async move {
-            let start = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(socket)).await?;
+            let start =
+                LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(socket)).await?;
             let config = select_config(&start.client_hello());
             let local_certificate = config.cert_resolver.resolve(start.client_hello());
             let stream = Self::new(start.into_stream(config).await?);
-            Ok(Self { local_certificate, ..stream })
+            Ok(Self {
+                local_certificate,
+                ..stream
+            })
         })
         .await
     }
@@ -81,7 +88,10 @@ impl TlsStream {
             tokio_rustls::TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(limit),
             tokio_rustls::TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(limit),
         }
-        Self { inner, local_certificate: None }
+        Self {
+            inner,
+            local_certificate: None,
+        }
     }
 
     /// The peer's certificate chain, leaf first.
@@ -116,19 +126,26 @@ impl AsyncRead for TlsStream {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_read(cx, out).map_err(|error| match error.kind() {
-            // rustls's own message links to its documentation.
-            kind @ io::ErrorKind::UnexpectedEof => {
-                io::Error::new(kind, "the peer closed the connection without sending TLS close_notify")
-            }
-            _ => error,
-        })
+        Pin::new(&mut self.inner)
+            .poll_read(cx, out)
+            .map_err(|error| match error.kind() {
+                // rustls's own message links to its documentation.
+                kind @ io::ErrorKind::UnexpectedEof => io::Error::new(
+                    kind,
+                    "the peer closed the connection without sending TLS close_notify",
+                ),
+                _ => error,
+            })
     }
 }
 
 impl AsyncWrite for TlsStream {
     /// Starts a new record, and accepts up to 256 KiB in full.
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
@@ -180,6 +197,9 @@ pub fn is_peer_closed(socket: &TcpStream) -> bool {
     let mut byte = [std::mem::MaybeUninit::uninit()];
     match socket2::SockRef::from(socket).peek(&mut byte) {
         Ok(count) => count == 0,
-        Err(error) => !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted),
+        Err(error) => !matches!(
+            error.kind(),
+            io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+        ),
     }
 }

@@ -37,7 +37,10 @@ struct RootCache {
 
 impl RootCache {
     const fn new(max_age: Duration) -> Self {
-        Self { max_age, loaded: Mutex::new(None) }
+        Self {
+            max_age,
+            loaded: Mutex::new(None),
+        }
     }
 
     /// Returns the cached CA certificates, or calls `load` if they are too old. An empty result is never

@@ -4,12 +4,15 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
     client::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, aws_lc_rs::default_provider, verify_tls12_signature, verify_tls13_signature},
+    crypto::{
+        CryptoProvider, aws_lc_rs::default_provider, verify_tls12_signature, verify_tls13_signature,
+    },
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -42,12 +45,22 @@ pub(super) fn verifier(
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
     let verifier: Arc<dyn ServerCertVerifier> = match verification {
-        CertVerification::None => Arc::new(PinVerifier { pin: None, provider, allows_short_rsa: true }),
-        CertVerification::Pin(pin) => {
-            Arc::new(PinVerifier { pin: Some(*pin), provider, allows_short_rsa: true })
+        CertVerification::None => Arc::new(PinVerifier {
+            pin: None,
+            provider,
+            allows_short_rsa: true,
+        }),
+        CertVerification::Pin(pin) => Arc::new(PinVerifier {
+            pin: Some(*pin),
+            provider,
+            allows_short_rsa: true,
+        }),
+        CertVerification::Roots(pem) => {
+            ca_verifier(parse_roots(pem)?, RootsOrigin::Configured, provider)?
         }
-        CertVerification::Roots(pem) => ca_verifier(parse_roots(pem)?, RootsOrigin::Configured, provider)?,
-        CertVerification::SystemRoots => ca_verifier(system_roots(), RootsOrigin::System, provider)?,
+        CertVerification::SystemRoots => {
+            ca_verifier(system_roots(), RootsOrigin::System, provider)?
+        }
     };
     Ok(verifier)
 }
@@ -55,7 +68,9 @@ pub(super) fn verifier(
 pub(super) fn parse_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        roots.add(root.map_err(|_| TargetTlsError::Roots)?).map_err(|_| TargetTlsError::Roots)?;
+        roots
+            .add(root.map_err(|_| TargetTlsError::Roots)?)
+            .map_err(|_| TargetTlsError::Roots)?;
     }
     Ok(Arc::new(roots))
 }
@@ -66,7 +81,12 @@ pub fn with_self_signed_roots(
     strict: Arc<dyn ServerCertVerifier>,
     roots: Arc<RootCertStore>,
 ) -> Arc<dyn ServerCertVerifier> {
-    CaVerifier::wrap(strict, roots, RootsOrigin::Gateway, Arc::new(default_provider()))
+    CaVerifier::wrap(
+        strict,
+        roots,
+        RootsOrigin::Gateway,
+        Arc::new(default_provider()),
+    )
 }
 
 pub(super) fn ca_verifier(
@@ -74,8 +94,14 @@ pub(super) fn ca_verifier(
     origin: RootsOrigin,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
-    let strict = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-    Ok(CaVerifier::wrap(strict.map_err(|_| TargetTlsError::Roots)?, roots, origin, provider))
+    let strict =
+        WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+    Ok(CaVerifier::wrap(
+        strict.map_err(|_| TargetTlsError::Roots)?,
+        roots,
+        origin,
+        provider,
+    ))
 }
 
 /// Returns the failure for a certificate that is not pinned.
@@ -112,7 +138,11 @@ impl CaVerifier {
             strict,
             roots,
             origin,
-            signatures: PinVerifier { pin: None, provider, allows_short_rsa: false },
+            signatures: PinVerifier {
+                pin: None,
+                provider,
+                allows_short_rsa: false,
+            },
         })
     }
 }
@@ -130,23 +160,32 @@ impl ServerCertVerifier for CaVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let error = match self.strict.verify_server_cert(der, intermediates, name, ocsp, now) {
+        let error = match self
+            .strict
+            .verify_server_cert(der, intermediates, name, ocsp, now)
+        {
             Ok(verified) => return Ok(verified),
             Err(error) => error,
         };
-        let Ok((_, leaf)) = X509Certificate::from_der(der) else { return Err(error) };
+        let Ok((_, leaf)) = X509Certificate::from_der(der) else {
+            return Err(error);
+        };
         let algorithms = &self.signatures.provider.signature_verification_algorithms;
         let is_trusted = self.roots.roots.iter().any(|anchor| {
             has_anchor_key(&leaf, anchor)
-                || self.origin == RootsOrigin::Configured && is_legacy_issued_by(&leaf, anchor, algorithms)
+                || self.origin == RootsOrigin::Configured
+                    && is_legacy_issued_by(&leaf, anchor, algorithms)
         });
         if is_trusted {
-            return check_properties(der, &leaf, name, now).map(|()| ServerCertVerified::assertion());
+            return check_properties(der, &leaf, name, now)
+                .map(|()| ServerCertVerified::assertion());
         }
         let is_self_signed = leaf.issuer().as_raw() == leaf.subject().as_raw();
         let issuer = sanitize(&leaf.issuer().to_string());
         Err(match (TlsFailure::from_rustls(&error), self.origin) {
-            (TlsFailure::CaCertificate | TlsFailure::Version1, RootsOrigin::Gateway) if is_self_signed => {
+            (TlsFailure::CaCertificate | TlsFailure::Version1, RootsOrigin::Gateway)
+                if is_self_signed =>
+            {
                 CertificateError::UnknownIssuer.into()
             }
             (_, RootsOrigin::Gateway) => error,
@@ -195,8 +234,7 @@ impl PinVerifier {
                 Ok(HandshakeSignatureValid::assertion())
             }
             Err(Error::InvalidCertificate(_)) => {
-                let text =
-                    "the server's handshake signature is invalid, or its key is too short or unsupported";
+                let text = "the server's handshake signature is invalid, or its key is too short or unsupported";
                 Err(TlsFailure::Other(text.to_owned()).into_rustls())
             }
             result => result,
@@ -244,6 +282,8 @@ impl ServerCertVerifier for PinVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -56,19 +56,34 @@ impl Bundles {
         let shared = &tunnel.shared;
         let hellos = {
             let state = shared.state.lock();
-            let tunnel = state.bundle.tunnel(tunnel.signals.key).filter(|tunnel| tunnel.supports_bulk());
+            let tunnel = state
+                .bundle
+                .tunnel(tunnel.signals.key)
+                .filter(|tunnel| tunnel.supports_bulk());
             tunnel.and_then(|tunnel| Some((tunnel.bulk_hello(), *tunnel.peer()?)))
         };
-        let Some((hello, peer)) = hellos else { return pending().await };
+        let Some((hello, peer)) = hellos else {
+            return pending().await;
+        };
         // One tunnel dials for its whole bundle.
         let _turn = shared.bulk_dialer.lock().await;
         let mut counts = {
             let mut state = shared.state.lock();
             let current = state.bundle.bulk_counts();
-            state.bulk_counts.insert(watch::Sender::new(current)).subscribe()
+            state
+                .bulk_counts
+                .insert(watch::Sender::new(current))
+                .subscribe()
         };
         let paused_until = Mutex::new(Instant::now());
-        let dialer = BulkDialer { bundles: self, shared, hello, peer, dial, paused_until };
+        let dialer = BulkDialer {
+            bundles: self,
+            shared,
+            hello,
+            peer,
+            dial,
+            paused_until,
+        };
         let mut slots = FuturesUnordered::new();
         loop {
             let wanted = counts.borrow_and_update().wanted;
@@ -85,7 +100,11 @@ impl Bundles {
 
     /// Runs a bulk connection that a peer has opened, until it closes. Drops it if the peer process has no
     /// tunnel. `peer_id` is the same as for [`Self::join`].
-    pub async fn serve_bulk_connection(&self, peer_id: u64, negotiated: NegotiatedTunnel<TlsStream>) {
+    pub async fn serve_bulk_connection(
+        &self,
+        peer_id: u64,
+        negotiated: NegotiatedTunnel<TlsStream>,
+    ) {
         match self.find(peer_id, negotiated.peer.process()) {
             Some(shared) => drop(spawn_connection(&shared, negotiated).await),
             None => debug!("bulk connection rejected: the peer has no tunnel"),
@@ -118,14 +137,20 @@ where
                     metrics::record_bulk_failure();
                     *self.paused_until.lock() = Instant::now() + PROXY_REJECTION_PAUSE;
                     let error = error_chain(&error);
-                    warn!(error, "the proxy rejected a bulk connection; large transfers may be slow");
+                    warn!(
+                        error,
+                        "the proxy rejected a bulk connection; large transfers may be slow"
+                    );
                 }
                 Err(error) => {
                     metrics::record_bulk_failure();
                     failures += 1;
                     let error = error_chain(&error);
                     if index == 0 && failures == FAILURES_BEFORE_WARNING {
-                        warn!(error, "failed to open a bulk connection; large transfers may be slow");
+                        warn!(
+                            error,
+                            "failed to open a bulk connection; large transfers may be slow"
+                        );
                     } else {
                         debug!(index, error, "failed to open a bulk connection, retrying");
                     }
@@ -137,7 +162,10 @@ where
 
     async fn dial_and_run(&self) -> Result<(), BulkDialError> {
         let dialed = (self.dial)().await?;
-        let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
+        let negotiated = self
+            .bundles
+            .handshake(dialed.stream, dialed.read_buf, self.hello)
+            .await?;
         if (negotiated.peer.gateway_id, negotiated.peer.process())
             != (self.peer.gateway_id, self.peer.process())
         {
@@ -155,7 +183,12 @@ fn spawn_connection(
     shared: &Arc<SharedBundle>,
     negotiated: NegotiatedTunnel<TlsStream>,
 ) -> tokio::task::JoinHandle<TunnelClosed> {
-    let NegotiatedTunnel { wire, tunnel, frames, .. } = negotiated;
+    let NegotiatedTunnel {
+        wire,
+        tunnel,
+        frames,
+        ..
+    } = negotiated;
     // The accepting side has not set the options yet. Without them, the connection is only slower.
     let _ = crate::dial::configure_socket(wire.socket());
     let (_, driver) = attach_tunnel(shared, tunnel, wire, frames);
@@ -194,10 +227,16 @@ mod tests {
         let proxy = ViaProxy::new(url.parse().unwrap(), Vec::new());
         let reject = async {
             let (mut socket, _) = listener.accept().await.unwrap();
-            socket.write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n").await.unwrap();
+            socket
+                .write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n")
+                .await
+                .unwrap();
             let _ = socket.read_to_end(&mut Vec::new()).await;
         };
-        tokio::join!(proxy.connect("gateway.example", 443), reject).0.err().unwrap()
+        tokio::join!(proxy.connect("gateway.example", 443), reject)
+            .0
+            .err()
+            .unwrap()
     }
 
     #[tokio::test]
@@ -208,16 +247,31 @@ mod tests {
         let hello = Hello::new(1, 1, 0);
         let budget = Budget::default();
         let role = TunnelRole::Agent;
-        let (tunnel, _driver) =
-            crate::connection::run(duplex(1).0, Bytes::new(), role, Config::default(), hello, &budget);
+        let (tunnel, _driver) = crate::connection::run(
+            duplex(1).0,
+            Bytes::new(),
+            role,
+            Config::default(),
+            hello,
+            &budget,
+        );
         let dial = || {
             attempts.set(attempts.get() + 1);
-            let error = rejection.take().unwrap_or(DialError::Url { url: String::new() });
+            let error = rejection
+                .take()
+                .unwrap_or(DialError::Url { url: String::new() });
             async { Err::<DialedStream, _>(error) }
         };
         let bundles = &Bundles::new(role, Config::default(), budget);
         let paused_until = Mutex::new(Instant::now());
-        let dialer = BulkDialer { bundles, shared: &tunnel.shared, hello, peer: hello, dial, paused_until };
+        let dialer = BulkDialer {
+            bundles,
+            shared: &tunnel.shared,
+            hello,
+            peer: hello,
+            dial,
+            paused_until,
+        };
         let counts = watch::Sender::new(BulkCounts { wanted: 8, open: 0 });
         let mut slots = join_all((0..8).map(|index| dialer.run_slot(index, counts.subscribe())));
         let _ = timeout(PROXY_REJECTION_PAUSE - Duration::from_secs(1), &mut slots).await;

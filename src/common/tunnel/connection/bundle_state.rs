@@ -28,7 +28,10 @@ pub(super) fn now() -> Instant {
 
 /// Stores the task's waker in `slot`, and avoids the clone if it is already there.
 pub(super) fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
-    if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+    if !slot
+        .as_ref()
+        .is_some_and(|waker| waker.will_wake(cx.waker()))
+    {
         *slot = Some(cx.waker().clone());
     }
 }
@@ -100,7 +103,11 @@ enum StatusChange {
 
 impl TunnelSignals {
     pub(super) fn new(key: TunnelKey) -> Self {
-        Self { key, status: watch::channel(TunnelStatus::default()).0, incoming: Notify::new() }
+        Self {
+            key,
+            status: watch::channel(TunnelStatus::default()).0,
+            incoming: Notify::new(),
+        }
     }
 }
 
@@ -136,7 +143,11 @@ impl SharedBundle {
     }
 
     /// Runs `operation` under the lock, then wakes the tunnel's driver if it has work.
-    pub(super) fn with_tunnel<T>(&self, key: TunnelKey, operation: impl FnOnce(&mut BundleState) -> T) -> T {
+    pub(super) fn with_tunnel<T>(
+        &self,
+        key: TunnelKey,
+        operation: impl FnOnce(&mut BundleState) -> T,
+    ) -> T {
         let mut state = self.state.lock();
         let result = operation(&mut state);
         let mut wakers = Vec::new();
@@ -148,7 +159,11 @@ impl SharedBundle {
     }
 
     /// Runs `operation` under the lock, then wakes the driver of the session's tunnel if it has work.
-    pub(super) fn with_session<T>(&self, session: u64, operation: impl FnOnce(&mut BundleState) -> T) -> T {
+    pub(super) fn with_session<T>(
+        &self,
+        session: u64,
+        operation: impl FnOnce(&mut BundleState) -> T,
+    ) -> T {
         let mut state = self.state.lock();
         let tunnel_key = state.bundle.tunnel_of(session);
         let result = operation(&mut state);
@@ -161,7 +176,11 @@ impl SharedBundle {
     }
 
     /// Performs the actions that [`BundleState::dispatch_events`] deferred. Call it without holding the lock.
-    pub(super) fn run_deferred(self: &Arc<Self>, signals: &TunnelSignals, deferred: &mut DeferredActions) {
+    pub(super) fn run_deferred(
+        self: &Arc<Self>,
+        signals: &TunnelSignals,
+        deferred: &mut DeferredActions,
+    ) {
         deferred.wakers.drain(..).for_each(Waker::wake);
         for _ in 0..std::mem::take(&mut deferred.incoming) {
             signals.incoming.notify_one();
@@ -207,7 +226,10 @@ impl BundleState {
         self.drain.send_if_modified(|known| {
             let is_earlier = known.as_ref().is_none_or(|known| deadline < known.deadline);
             if is_earlier {
-                *known = Some(PeerDrain { deadline, detail: detail.to_owned() });
+                *known = Some(PeerDrain {
+                    deadline,
+                    detail: detail.to_owned(),
+                });
             }
             is_earlier
         });
@@ -226,7 +248,10 @@ impl BundleState {
             (Some(next), Some(armed)) => next < armed,
             (next, armed) => next.is_some() && armed.is_none(),
         };
-        if tunnel.has_transmit() || tunnel.has_events() || tunnel.has_bundle_events() || has_earlier_timeout()
+        if tunnel.has_transmit()
+            || tunnel.has_events()
+            || tunnel.has_bundle_events()
+            || has_earlier_timeout()
         {
             state.driver.take()
         } else {
@@ -268,26 +293,52 @@ impl BundleState {
         }
     }
 
-    fn handle_tunnel_event(&mut self, key: TunnelKey, event: TunnelEvent, deferred: &mut DeferredActions) {
+    fn handle_tunnel_event(
+        &mut self,
+        key: TunnelKey,
+        event: TunnelEvent,
+        deferred: &mut DeferredActions,
+    ) {
         match event {
             TunnelEvent::Incoming { session, request } => {
                 self.slots.insert(session, SessionSlot::default());
-                self.tunnels.entry(key).or_default().incoming.push_back((session, request));
+                self.tunnels
+                    .entry(key)
+                    .or_default()
+                    .incoming
+                    .push_back((session, request));
                 deferred.incoming += 1;
             }
             TunnelEvent::RoundTrip { rtt } => metrics::record_rtt(rtt),
             TunnelEvent::Ready { peer } => deferred.changes.push(StatusChange::Ready(peer)),
-            TunnelEvent::Suspect => deferred.changes.push(StatusChange::Liveness(Liveness::Suspect)),
-            TunnelEvent::Recovered => deferred.changes.push(StatusChange::Liveness(Liveness::Alive)),
+            TunnelEvent::Suspect => deferred
+                .changes
+                .push(StatusChange::Liveness(Liveness::Suspect)),
+            TunnelEvent::Recovered => deferred
+                .changes
+                .push(StatusChange::Liveness(Liveness::Alive)),
             TunnelEvent::PeerDraining { deadline, detail } => {
                 let at = tokio::time::Instant::now() + deadline;
                 self.record_drain(at.into_std(), &detail);
-                deferred.changes.push(StatusChange::PeerDrain(PeerDrain { deadline: at.into_std(), detail }));
+                deferred.changes.push(StatusChange::PeerDrain(PeerDrain {
+                    deadline: at.into_std(),
+                    detail,
+                }));
             }
             TunnelEvent::PeerHandedOver => deferred.changes.push(StatusChange::PeerHandedOver),
-            TunnelEvent::Drained { reset_count } => deferred.changes.push(StatusChange::Drained(reset_count)),
-            TunnelEvent::Closed { reason, detail, by_peer } => {
-                let closed = TunnelClosed { reason, detail, by_peer };
+            TunnelEvent::Drained { reset_count } => {
+                deferred.changes.push(StatusChange::Drained(reset_count))
+            }
+            TunnelEvent::Closed {
+                reason,
+                detail,
+                by_peer,
+            } => {
+                let closed = TunnelClosed {
+                    reason,
+                    detail,
+                    by_peer,
+                };
                 // Keep the queue of incoming sessions: they may resume on another tunnel and still be
                 // accepted.
                 self.tunnels.entry(key).or_default().closed = Some(closed.clone());
@@ -300,31 +351,63 @@ impl BundleState {
     fn handle_session_event(&mut self, event: TunnelEvent, wakers: &mut Vec<Waker>) {
         match event {
             TunnelEvent::Readable { session } => {
-                wakers.extend(self.slots.get_mut(&session).and_then(|slot| slot.reader.take()));
+                wakers.extend(
+                    self.slots
+                        .get_mut(&session)
+                        .and_then(|slot| slot.reader.take()),
+                );
             }
             TunnelEvent::Writable { session } => {
-                wakers.extend(self.slots.get_mut(&session).and_then(|slot| slot.writer.take()));
+                wakers.extend(
+                    self.slots
+                        .get_mut(&session)
+                        .and_then(|slot| slot.writer.take()),
+                );
             }
-            TunnelEvent::Opened { session, result, detail } => {
+            TunnelEvent::Opened {
+                session,
+                result,
+                detail,
+            } => {
                 metrics::record_open(result);
                 if let Some(slot) = self.slots.get_mut(&session) {
                     if result != OpenResult::Ok {
                         let detail = format!("failed to open session ({result}): {detail}");
-                        let error = SessionError { reason: ResetReason::Unknown, detail, by_peer: true };
+                        let error = SessionError {
+                            reason: ResetReason::Unknown,
+                            detail,
+                            by_peer: true,
+                        };
                         slot.fail(error, wakers);
                     }
                     slot.complete_open(OpenState::Completed(result, detail), wakers);
                 }
             }
-            TunnelEvent::Reset { session, reason, detail, by_peer } => {
+            TunnelEvent::Reset {
+                session,
+                reason,
+                detail,
+                by_peer,
+            } => {
                 metrics::record_reset(reason);
                 if let Some(slot) = self.slots.get_mut(&session) {
-                    slot.fail(SessionError { reason, detail, by_peer }, wakers);
+                    slot.fail(
+                        SessionError {
+                            reason,
+                            detail,
+                            by_peer,
+                        },
+                        wakers,
+                    );
                     slot.complete_open(OpenState::Reset, wakers);
                 }
             }
             TunnelEvent::RetirementRequested { session, detail } => {
-                wakers.extend(self.slots.get_mut(&session).and_then(|slot| slot.retire_at(now(), detail)));
+                wakers.extend(
+                    self.slots
+                        .get_mut(&session)
+                        .and_then(|slot| slot.retire_at(now(), detail)),
+                );
             }
             TunnelEvent::Resumed { .. } => metrics::record_resume(),
             // Handled by `handle_tunnel_event`.
@@ -342,7 +425,11 @@ impl BundleState {
 
     /// Removes a closed tunnel's state, unless it still has sessions waiting to be accepted.
     pub(super) fn remove_closed_tunnel(&mut self, key: TunnelKey) {
-        if self.tunnels.get(&key).is_some_and(|state| state.closed.is_some() && state.incoming.is_empty()) {
+        if self
+            .tunnels
+            .get(&key)
+            .is_some_and(|state| state.closed.is_some() && state.incoming.is_empty())
+        {
             self.tunnels.remove(&key);
         }
     }

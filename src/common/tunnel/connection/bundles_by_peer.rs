@@ -65,7 +65,12 @@ impl Bundles {
     }
 
     /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.
-    pub fn with_side(side: WebSocketSide, role: TunnelRole, config: Config, process_budget: Budget) -> Self {
+    pub fn with_side(
+        side: WebSocketSide,
+        role: TunnelRole,
+        config: Config,
+        process_budget: Budget,
+    ) -> Self {
         let inner = BundlesInner {
             role,
             side,
@@ -75,7 +80,9 @@ impl Bundles {
             resuming: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be in
@@ -90,8 +97,23 @@ impl Bundles {
         read_buf: Bytes,
         hello: Hello,
     ) -> Result<NegotiatedTunnel<S>, TunnelClosed> {
-        let BundlesInner { role, side, config, process_budget, .. } = &*self.inner;
-        handshake::handshake(stream, read_buf, *role, *side, config.clone(), hello, process_budget).await
+        let BundlesInner {
+            role,
+            side,
+            config,
+            process_budget,
+            ..
+        } = &*self.inner;
+        handshake::handshake(
+            stream,
+            read_buf,
+            *role,
+            *side,
+            config.clone(),
+            hello,
+            process_budget,
+        )
+        .await
     }
 
     /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions on it.
@@ -106,7 +128,12 @@ impl Bundles {
         peer_id: u64,
         negotiated: NegotiatedTunnel<S>,
     ) -> (TunnelHandle, Driver<S>) {
-        let NegotiatedTunnel { wire, tunnel, frames, peer } = negotiated;
+        let NegotiatedTunnel {
+            wire,
+            tunnel,
+            frames,
+            peer,
+        } = negotiated;
         let (shared, replaced) = self.find_or_create(peer_id, peer.process());
         for old in replaced {
             old.handle_peer_restart();
@@ -139,15 +166,22 @@ impl Bundles {
         if self.all_bundles().iter().any(has_parked) {
             sleep_until(deadline).await;
         }
-        self.all_bundles().iter().map(|bundle| bundle.reset_parked()).sum()
+        self.all_bundles()
+            .iter()
+            .map(|bundle| bundle.reset_parked())
+            .sum()
     }
 
     /// Resets the sessions that are waiting for a new tunnel to a peer whose process has exited, and returns
     /// their number. `detail` becomes the reset message. Sessions that are still on a tunnel are not
     /// affected.
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
-        let reset_parked = |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
-        self.bundles_of(peer_id).iter().map(|bundle| bundle.update_bundle(reset_parked)).sum()
+        let reset_parked =
+            |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
+        self.bundles_of(peer_id)
+            .iter()
+            .map(|bundle| bundle.update_bundle(reset_parked))
+            .sum()
     }
 
     /// Whether any resource session is waiting for a new tunnel to the gateway process that sent `gateway`.
@@ -159,15 +193,27 @@ impl Bundles {
     /// Whether a tunnel has reached a successor of the gateway process that sent `gateway`.
     pub fn has_successor(&self, gateway: &Hello) -> bool {
         let peers = self.inner.peers.lock();
-        let mut processes = peers.get(&gateway.gateway_id).into_iter().flatten().map(|peer| peer.process);
-        processes.any(|process| process.boot_id == gateway.boot_id && process.number > gateway.generation)
+        let mut processes = peers
+            .get(&gateway.gateway_id)
+            .into_iter()
+            .flatten()
+            .map(|peer| peer.process);
+        processes.any(|process| {
+            process.boot_id == gateway.boot_id && process.number > gateway.generation
+        })
     }
 
     /// Whether a tunnel is open to the gateway process that sent `gateway`.
     pub(crate) fn has_tunnel(&self, gateway: &Hello) -> bool {
         let bundle = self.find(gateway.gateway_id, gateway.process());
-        bundle
-            .is_some_and(|shared| shared.state.lock().bundle.tunnels().any(|(_, tunnel)| !tunnel.is_ended()))
+        bundle.is_some_and(|shared| {
+            shared
+                .state
+                .lock()
+                .bundle
+                .tunnels()
+                .any(|(_, tunnel)| !tunnel.is_ended())
+        })
     }
 
     pub(crate) fn resuming(&self) -> MutexGuard<'_, HashSet<(u64, u32)>> {
@@ -176,12 +222,21 @@ impl Bundles {
 
     fn bundles_of(&self, peer_id: u64) -> Vec<Arc<SharedBundle>> {
         let peers = self.inner.peers.lock();
-        peers.get(&peer_id).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
+        peers
+            .get(&peer_id)
+            .into_iter()
+            .flatten()
+            .filter_map(|peer| peer.bundle.upgrade())
+            .collect()
     }
 
     /// Agent: returns the TCP statistics of all connections, and updates each tunnel's metrics.
     pub fn sample_tcp_stats(&self) -> Vec<TunnelTcpStats> {
-        let sockets: Vec<_> = self.all_bundles().iter().flat_map(|bundle| bundle.sockets.list()).collect();
+        let sockets: Vec<_> = self
+            .all_bundles()
+            .iter()
+            .flat_map(|bundle| bundle.sockets.list())
+            .collect();
         sample_sockets(&sockets, MetricDetail::PerTunnel)
     }
 
@@ -197,7 +252,11 @@ impl Bundles {
 
     fn all_bundles(&self) -> Vec<Arc<SharedBundle>> {
         let peers = self.inner.peers.lock();
-        peers.values().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
+        peers
+            .values()
+            .flatten()
+            .filter_map(|peer| peer.bundle.upgrade())
+            .collect()
     }
 
     /// Returns the bundle of this peer process, and the bundles of the processes that it replaces.
@@ -215,7 +274,9 @@ impl Bundles {
         let mut replaced = Vec::new();
         let mut found = None;
         for peer in bundles.iter() {
-            let Some(bundle) = peer.bundle.upgrade() else { continue };
+            let Some(bundle) = peer.bundle.upgrade() else {
+                continue;
+            };
             let is_replaced = match self.inner.role {
                 TunnelRole::Agent => peer.process.boot_id != process.boot_id,
                 TunnelRole::Gateway => peer.process.boot_id < process.boot_id,
@@ -228,7 +289,10 @@ impl Bundles {
         }
         let shared = found.unwrap_or_else(|| {
             let shared = SharedBundle::new(Bundle::new(self.inner.config.clone(), self.inner.role));
-            bundles.push(PeerBundle { process, bundle: Arc::downgrade(&shared) });
+            bundles.push(PeerBundle {
+                process,
+                bundle: Arc::downgrade(&shared),
+            });
             shared
         });
         (shared, replaced)
@@ -241,7 +305,9 @@ impl SharedBundle {
     }
 
     fn reset_parked(&self) -> usize {
-        self.update_bundle(|bundle| bundle.reset_parked(ResetReason::Draining, DRAIN_TIMEOUT_DETAIL, now()))
+        self.update_bundle(|bundle| {
+            bundle.reset_parked(ResetReason::Draining, DRAIN_TIMEOUT_DETAIL, now())
+        })
     }
 
     /// Modifies the bundle and wakes the affected tasks.

@@ -73,7 +73,11 @@ impl WriteCoalescer {
 
     fn record_batch(&mut self, frames: u64, bytes: usize) {
         let small = bytes < Self::SMALL_FRAME_SIZE * frames.max(1) as usize;
-        self.average_frames = if small { (self.average_frames * 3 + frames.min(64) * 16) / 4 } else { 0 };
+        self.average_frames = if small {
+            (self.average_frames * 3 + frames.min(64) * 16) / 4
+        } else {
+            0
+        };
     }
 
     /// Returns `true` once before each batch while coalescing is worthwhile.
@@ -127,7 +131,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             deferred: DeferredActions::default(),
             phase: DriverPhase::Starting,
             peer_closed: false,
-            traffic: [TrafficCounters::for_direction("in"), TrafficCounters::for_direction("out")],
+            traffic: [
+                TrafficCounters::for_direction("in"),
+                TrafficCounters::for_direction("out"),
+            ],
             bytes: (0, 0),
             frames_reported: (0, 0),
             coalescer: WriteCoalescer::default(),
@@ -143,7 +150,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 self.phase,
                 DriverPhase::Closing { .. } | DriverPhase::Lingering { .. } | DriverPhase::Done
             ) {
-                self.peer_closed |= self.phase != DriverPhase::Done && self.wire.poll_discard(cx).is_ready();
+                self.peer_closed |=
+                    self.phase != DriverPhase::Done && self.wire.poll_discard(cx).is_ready();
                 return false;
             }
             let read_result = if self.phase == DriverPhase::Starting {
@@ -178,7 +186,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     session = frame.session(),
                     "frame received"
                 );
-                violation = violation.take().or(state.bundle.handle_frame(key, frame, now).err());
+                violation = violation
+                    .take()
+                    .or(state.bundle.handle_frame(key, frame, now).err());
             }
             match read_result {
                 Ok(ReadOutcome::Bytes(count)) => return count,
@@ -193,7 +203,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                         tunnel.close_with_protocol_error(&error);
                         ended
                     });
-                    violation = violation.take().or_else(|| (ended == Some(false)).then_some(error));
+                    violation = violation
+                        .take()
+                        .or_else(|| (ended == Some(false)).then_some(error));
                 }
             }
             0
@@ -202,7 +214,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.traffic[0].bytes.increment(count as u64);
         if let Some(error) = violation {
             metrics::record_protocol_error();
-            warn!(role = role.into_str(), error = error_chain(&error), "tunnel protocol violation");
+            warn!(
+                role = role.into_str(),
+                error = error_chain(&error),
+                "tunnel protocol violation"
+            );
         }
         self.begin_close_if_ended();
         count
@@ -230,7 +246,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     self.bytes.1 += count as u64;
                     self.traffic[1].bytes.increment(count as u64);
                 }
-                Poll::Ready(Err(error)) => self.handle_connection_lost(&format!("write failed: {error}")),
+                Poll::Ready(Err(error)) => {
+                    self.handle_connection_lost(&format!("write failed: {error}"))
+                }
                 Poll::Pending => return false,
             }
         }
@@ -238,7 +256,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 
     fn has_transmit(&self) -> bool {
-        self.shared.state.lock().bundle.tunnel(self.signals.key).is_some_and(Tunnel::has_transmit)
+        self.shared
+            .state
+            .lock()
+            .bundle
+            .tunnel(self.signals.key)
+            .is_some_and(Tunnel::has_transmit)
     }
 
     /// Builds the next batch. Returns `false` if there is nothing to send or the peer has closed the
@@ -249,19 +272,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn fill_batch(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
-        if state.bundle.tunnel(key).is_some_and(Tunnel::has_unsent_open_or_resume)
+        if state
+            .bundle
+            .tunnel(key)
+            .is_some_and(Tunnel::has_unsent_open_or_resume)
             && self.wire.is_peer_closed()
         {
             drop(state);
             self.handle_connection_lost("the peer closed the connection");
             return false;
         }
-        let frames =
-            |state: &BundleState| state.bundle.tunnel(key).map_or(0, |tunnel| tunnel.frame_counts().1);
+        let frames = |state: &BundleState| {
+            state
+                .bundle
+                .tunnel(key)
+                .map_or(0, |tunnel| tunnel.frame_counts().1)
+        };
         let before = frames(&state);
         let mut bytes = 0;
         let filled = self.wire.fill_batch(|batch| {
-            bytes = state.bundle.poll_transmit(key, now(), MAX_BATCH_SIZE, batch);
+            bytes = state
+                .bundle
+                .poll_transmit(key, now(), MAX_BATCH_SIZE, batch);
             bytes
         });
         if filled {
@@ -277,7 +309,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn handle_connection_lost(&mut self, detail: &str) {
         let key = self.signals.key;
         self.with_state(|state, _| {
-            state.bundle.with_tunnel(key, now(), |tunnel| tunnel.handle_connection_lost(detail))
+            state
+                .bundle
+                .with_tunnel(key, now(), |tunnel| tunnel.handle_connection_lost(detail))
         });
         self.phase = DriverPhase::Done;
     }
@@ -301,9 +335,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn begin_close_if_ended(&mut self) {
         if matches!(self.phase, DriverPhase::Starting | DriverPhase::Running) {
             let state = self.shared.state.lock();
-            if let Some(tunnel) = state.bundle.tunnel(self.signals.key).filter(|tunnel| tunnel.is_ended()) {
-                self.phase =
-                    DriverPhase::Closing { deadline: Instant::now() + tunnel.config().close_timeout };
+            if let Some(tunnel) = state
+                .bundle
+                .tunnel(self.signals.key)
+                .filter(|tunnel| tunnel.is_ended())
+            {
+                self.phase = DriverPhase::Closing {
+                    deadline: Instant::now() + tunnel.config().close_timeout,
+                };
             }
         }
     }
@@ -338,16 +377,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
         let next = state.record_driver_state(key, self.bytes.0, self.bytes.1);
-        let (frames_in, frames_out) = state.bundle.tunnel(key).map_or((0, 0), Tunnel::frame_counts);
+        let (frames_in, frames_out) = state
+            .bundle
+            .tunnel(key)
+            .map_or((0, 0), Tunnel::frame_counts);
         drop(state);
-        self.traffic[0].frames.increment(frames_in - self.frames_reported.0);
-        self.traffic[1].frames.increment(frames_out - self.frames_reported.1);
+        self.traffic[0]
+            .frames
+            .increment(frames_in - self.frames_reported.0);
+        self.traffic[1]
+            .frames
+            .increment(frames_out - self.frames_reported.1);
         self.frames_reported = (frames_in, frames_out);
         let deadline = match self.phase {
-            DriverPhase::Closing { deadline } | DriverPhase::Lingering { deadline } => Some(deadline),
-            DriverPhase::Starting | DriverPhase::Running | DriverPhase::Done => next.map(Instant::from_std),
+            DriverPhase::Closing { deadline } | DriverPhase::Lingering { deadline } => {
+                Some(deadline)
+            }
+            DriverPhase::Starting | DriverPhase::Running | DriverPhase::Done => {
+                next.map(Instant::from_std)
+            }
         };
-        let Some(deadline) = deadline else { return false };
+        let Some(deadline) = deadline else {
+            return false;
+        };
         if self.timer.deadline() != deadline {
             self.timer.as_mut().reset(deadline);
         }
@@ -355,7 +407,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     }
 
     fn is_closed(&self) -> bool {
-        self.shared.state.lock().bundle.tunnel(self.signals.key).is_none_or(Tunnel::is_closed)
+        self.shared
+            .state
+            .lock()
+            .bundle
+            .tunnel(self.signals.key)
+            .is_none_or(Tunnel::is_closed)
     }
 
     fn close_reason(&self) -> TunnelClosed {
@@ -373,7 +430,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<TunnelClosed> {
         let this = self.get_mut();
-        this.shared.state.lock().register_driver(this.signals.key, cx);
+        this.shared
+            .state
+            .lock()
+            .register_driver(this.signals.key, cx);
         if this.coalescer.should_yield() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -403,9 +463,9 @@ impl<S> Drop for Driver<S> {
     fn drop(&mut self) {
         let key = self.signals.key;
         let mut state = self.shared.state.lock();
-        state
-            .bundle
-            .with_tunnel(key, now(), |tunnel| tunnel.handle_connection_lost("the tunnel task was stopped"));
+        state.bundle.with_tunnel(key, now(), |tunnel| {
+            tunnel.handle_connection_lost("the tunnel task was stopped")
+        });
         state.dispatch_events(key, &mut self.deferred);
         let is_bulk = state.bundle.tunnel(key).is_some_and(Tunnel::is_bulk);
         let closed = state.closed(key).cloned().filter(|_| !is_bulk);
@@ -413,7 +473,12 @@ impl<S> Drop for Driver<S> {
         state.bundle.handle_driver_stopped(key);
         drop(state);
         self.shared.run_deferred(&self.signals, &mut self.deferred);
-        if let Some(TunnelClosed { reason, detail, by_peer }) = closed {
+        if let Some(TunnelClosed {
+            reason,
+            detail,
+            by_peer,
+        }) = closed
+        {
             metrics::record_close(reason);
             debug!(role = self.role.into_str(), %reason, detail, by_peer, "tunnel closed");
         }

@@ -109,11 +109,21 @@ impl TunnelHandle {
     /// Fails if the tunnel is closed, for example because the hello timed out.
     pub async fn ready(&self) -> Result<Hello, TunnelClosed> {
         let mut status = self.status();
-        let change = status.wait_for(|status| status.peer.is_some() || status.closed.is_some()).await;
-        let current = change.map_or_else(|_| self.signals.status.borrow().clone(), |status| status.clone());
+        let change = status
+            .wait_for(|status| status.peer.is_some() || status.closed.is_some())
+            .await;
+        let current = change.map_or_else(
+            |_| self.signals.status.borrow().clone(),
+            |status| status.clone(),
+        );
         match current {
-            TunnelStatus { closed: Some(closed), .. } => Err(closed),
-            TunnelStatus { peer: Some(peer), .. } => Ok(peer),
+            TunnelStatus {
+                closed: Some(closed),
+                ..
+            } => Err(closed),
+            TunnelStatus {
+                peer: Some(peer), ..
+            } => Ok(peer),
             TunnelStatus { .. } => {
                 unreachable!("wait_for only returns once the tunnel is ready or closed")
             }
@@ -137,7 +147,10 @@ impl TunnelHandle {
     /// # Errors
     ///
     /// Fails if the tunnel is closed, draining or at a limit.
-    pub async fn open_early(&self, request: OpenRequest) -> Result<(SessionStream, PendingOpen), OpenError> {
+    pub async fn open_early(
+        &self,
+        request: OpenRequest,
+    ) -> Result<(SessionStream, PendingOpen), OpenError> {
         self.ready().await.map_err(OpenError::TunnelLost)?;
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
@@ -149,13 +162,17 @@ impl TunnelHandle {
             match state.bundle.open(key, session, request, now()) {
                 Ok(()) => {
                     let slot = SessionSlot::default();
-                    let stream = SessionStream::new(self.shared.clone(), session, slot.meter.clone());
+                    let stream =
+                        SessionStream::new(self.shared.clone(), session, slot.meter.clone());
                     state.slots.insert(session, slot);
                     Ok((stream, PendingOpen::new(self.shared.clone(), session)))
                 }
                 Err(rejection) => {
                     metrics::record_open(rejection.result);
-                    Err(OpenError::Rejected { result: rejection.result, detail: rejection.detail.to_owned() })
+                    Err(OpenError::Rejected {
+                        result: rejection.result,
+                        detail: rejection.detail.to_owned(),
+                    })
                 }
             }
         })
@@ -167,7 +184,10 @@ impl TunnelHandle {
             let notified = self.signals.incoming.notified();
             {
                 let mut state = self.shared.state.lock();
-                let queue = state.tunnels.get_mut(&self.signals.key).map(|tunnel| &mut tunnel.incoming);
+                let queue = state
+                    .tunnels
+                    .get_mut(&self.signals.key)
+                    .map(|tunnel| &mut tunnel.incoming);
                 if let Some((queue, (session, request))) =
                     queue.and_then(|queue| queue.pop_front().map(|first| (queue, first)))
                 {
@@ -193,7 +213,11 @@ impl TunnelHandle {
         self.shared.with_session(session, |state| {
             state.bundle.reset(session, reason, detail);
             if let Some(slot) = state.slots.get_mut(&session) {
-                let error = SessionError { reason, detail: detail.to_owned(), by_peer: false };
+                let error = SessionError {
+                    reason,
+                    detail: detail.to_owned(),
+                    by_peer: false,
+                };
                 slot.fail(error, &mut wakers);
             }
         });
@@ -204,7 +228,9 @@ impl TunnelHandle {
     /// `false` if the session has ended.
     pub fn retire(&self, session: u64, delay: Duration, detail: &str) -> bool {
         let mut state = self.shared.state.lock();
-        let Some(slot) = state.slots.get_mut(&session) else { return false };
+        let Some(slot) = state.slots.get_mut(&session) else {
+            return false;
+        };
         let watcher = slot.retire_at(now() + delay, detail.to_owned());
         drop(state);
         if let Some(watcher) = watcher {
@@ -219,10 +245,14 @@ impl TunnelHandle {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
             state.record_drain(now() + deadline, detail);
-            state.bundle.with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
+            state
+                .bundle
+                .with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
         });
         let mut status = self.status();
-        let done = status.wait_for(|status| status.drained.is_some() || status.closed.is_some()).await;
+        let done = status
+            .wait_for(|status| status.drained.is_some() || status.closed.is_some())
+            .await;
         done.ok().and_then(|status| status.drained).unwrap_or(0)
     }
 
@@ -231,7 +261,9 @@ impl TunnelHandle {
     pub fn close(&self, reason: CloseReason, detail: &str) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
-            state.bundle.with_tunnel(key, now(), |tunnel| tunnel.close(reason, detail));
+            state
+                .bundle
+                .with_tunnel(key, now(), |tunnel| tunnel.close(reason, detail));
         });
     }
 
@@ -266,7 +298,10 @@ impl TunnelHandle {
     /// Waits until the peer has handed over to its successor, which may be never.
     pub async fn peer_handed_over(&self) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.status().wait_for(|status| status.has_peer_handed_over).await;
+        let _ = self
+            .status()
+            .wait_for(|status| status.has_peer_handed_over)
+            .await;
     }
 
     /// Subscribes to changes in readiness, liveness, draining and closure.
@@ -285,8 +320,10 @@ impl TunnelHandle {
         let state = self.shared.state.lock();
         let key = self.signals.key;
         let parked = state.bundle.parked_count();
-        let (bytes_in, bytes_out) =
-            state.tunnels.get(&key).map_or((0, 0), |tunnel| (tunnel.bytes_in, tunnel.bytes_out));
+        let (bytes_in, bytes_out) = state
+            .tunnels
+            .get(&key)
+            .map_or((0, 0), |tunnel| (tunnel.bytes_in, tunnel.bytes_out));
         let tunnel = state.bundle.tunnel(key);
         TunnelStats {
             liveness: tunnel.map_or(Liveness::Dead, Tunnel::liveness),

@@ -37,7 +37,11 @@ impl NegotiatedTunnel<TlsStream> {
     /// detection](Self::with_close_check).
     pub fn with_socket_features(mut self) -> Self {
         let is_agent = self.tunnel.role() == TunnelRole::Agent;
-        self.wire.track_socket(if is_agent { self.tunnel.own_hello() } else { &self.peer });
+        self.wire.track_socket(if is_agent {
+            self.tunnel.own_hello()
+        } else {
+            &self.peer
+        });
         self.wire.set_close_check(TlsStream::is_peer_closed);
         let path = congestion_control::configure(self.wire.socket(), self.tunnel.config().bbr);
         self.tunnel.set_sender_path(path);
@@ -66,11 +70,26 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<NegotiatedTunnel<S>, TunnelClosed> {
     let hello_timeout = config.hello_timeout;
     let mut wire = Transport::new(stream, read_buf, side);
-    let mut tunnel = Tunnel::new(config.clone(), role, hello, process_budget.child(config.budget), now());
+    let mut tunnel = Tunnel::new(
+        config.clone(),
+        role,
+        hello,
+        process_budget.child(config.budget),
+        now(),
+    );
     let mut frames = Vec::new();
-    let result = timeout(hello_timeout, exchange_hellos(&mut wire, &mut tunnel, &mut frames)).await;
+    let result = timeout(
+        hello_timeout,
+        exchange_hellos(&mut wire, &mut tunnel, &mut frames),
+    )
+    .await;
     match result {
-        Ok(Ok(peer)) => Ok(NegotiatedTunnel { wire, tunnel, frames, peer }),
+        Ok(Ok(peer)) => Ok(NegotiatedTunnel {
+            wire,
+            tunnel,
+            frames,
+            peer,
+        }),
         Ok(Err(close_reason)) => Err(close_reason),
         Err(_) => Err(connection_lost_error(format!(
             "handshake timed out after {}",
@@ -114,7 +133,9 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         let read = poll_fn(|cx| wire.poll_read(cx, frames)).await;
         read_result = match read {
             Ok(Ok(super::websocket_io::ReadOutcome::Eof)) => {
-                return Err(connection_lost_error("the peer closed the connection".to_owned()));
+                return Err(connection_lost_error(
+                    "the peer closed the connection".to_owned(),
+                ));
             }
             Ok(read_result) => read_result,
             Err(error) => return Err(connection_lost_error(format!("read failed: {error}"))),
@@ -126,24 +147,42 @@ async fn flush_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     wire: &mut Transport<S>,
     tunnel: &mut Tunnel,
 ) -> Result<(), TunnelClosed> {
-    let write_failed = |error: std::io::Error| connection_lost_error(format!("write failed: {error}"));
+    let write_failed =
+        |error: std::io::Error| connection_lost_error(format!("write failed: {error}"));
     wire.fill_batch(|batch| tunnel.poll_transmit(now(), MAX_BATCH_SIZE, batch));
     while wire.has_batch() {
-        poll_fn(|cx| wire.poll_write(cx)).await.map_err(write_failed)?;
+        poll_fn(|cx| wire.poll_write(cx))
+            .await
+            .map_err(write_failed)?;
     }
-    poll_fn(|cx| wire.poll_flush(cx)).await.map_err(write_failed)
+    poll_fn(|cx| wire.poll_flush(cx))
+        .await
+        .map_err(write_failed)
 }
 
 /// Extracts the close reason from the tunnel's events.
 fn close_reason_from_events(tunnel: &mut Tunnel) -> TunnelClosed {
     while let Some(event) = tunnel.poll_event() {
-        if let TunnelEvent::Closed { reason, detail, by_peer } = event {
-            return TunnelClosed { reason, detail, by_peer };
+        if let TunnelEvent::Closed {
+            reason,
+            detail,
+            by_peer,
+        } = event
+        {
+            return TunnelClosed {
+                reason,
+                detail,
+                by_peer,
+            };
         }
     }
     connection_lost_error("connection closed during the handshake".to_owned())
 }
 
 fn connection_lost_error(detail: String) -> TunnelClosed {
-    TunnelClosed { reason: CloseReason::ConnectionLost, detail, by_peer: false }
+    TunnelClosed {
+        reason: CloseReason::ConnectionLost,
+        detail,
+        by_peer: false,
+    }
 }

@@ -61,8 +61,10 @@ impl Future for PendingOpen {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = self.shared.state.lock();
-        let internal =
-            |detail: &str| OpenError::Rejected { result: OpenResult::Internal, detail: detail.to_owned() };
+        let internal = |detail: &str| OpenError::Rejected {
+            result: OpenResult::Internal,
+            detail: detail.to_owned(),
+        };
         let Some(slot) = state.slots.get_mut(&self.session) else {
             return Poll::Ready(Err(internal("the stream was dropped")));
         };
@@ -72,9 +74,10 @@ impl Future for PendingOpen {
                 Poll::Pending
             }
             OpenState::Completed(OpenResult::Ok, _) => Poll::Ready(Ok(())),
-            OpenState::Completed(result, detail) => {
-                Poll::Ready(Err(OpenError::Rejected { result: *result, detail: detail.clone() }))
-            }
+            OpenState::Completed(result, detail) => Poll::Ready(Err(OpenError::Rejected {
+                result: *result,
+                detail: detail.clone(),
+            })),
             OpenState::Reset => Poll::Ready(Err(match &slot.error {
                 Some(error) => OpenError::Reset(error.clone()),
                 None => internal("session lost for an unknown reason"),
@@ -99,7 +102,12 @@ pub struct DelayedOpenError;
 
 impl IncomingSession {
     pub(super) fn new(shared: Arc<SharedBundle>, session: u64, request: OpenRequest) -> Self {
-        Self { shared, session, request, answered: false }
+        Self {
+            shared,
+            session,
+            request,
+            answered: false,
+        }
     }
 
     /// The session's ID.
@@ -118,8 +126,17 @@ impl IncomingSession {
     ///
     /// Fails if `timeout` is zero and a stalled tunnel has already delayed the request. Reject the session then.
     pub fn set_resume_timeout(&self, timeout: Duration) -> Result<(), DelayedOpenError> {
-        let is_timely = self.shared.state.lock().bundle.set_resume_timeout(self.session, timeout);
-        if is_timely { Ok(()) } else { Err(DelayedOpenError) }
+        let is_timely = self
+            .shared
+            .state
+            .lock()
+            .bundle
+            .set_resume_timeout(self.session, timeout);
+        if is_timely {
+            Ok(())
+        } else {
+            Err(DelayedOpenError)
+        }
     }
 
     /// Reads the preface: the first [`OpenRequest::preface`] bytes of the session, which come from the
@@ -150,22 +167,25 @@ impl IncomingSession {
     }
 
     fn poll_preface(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
-        self.poll_early_data(cx, max).map(|received| match received {
-            Ok(bytes) if bytes.is_empty() => Err(SessionError {
-                reason: ResetReason::CallerDisconnected,
-                detail: "session closed before its preface was complete".to_owned(),
-                by_peer: true,
-            }),
-            received => received,
-        })
+        self.poll_early_data(cx, max)
+            .map(|received| match received {
+                Ok(bytes) if bytes.is_empty() => Err(SessionError {
+                    reason: ResetReason::CallerDisconnected,
+                    detail: "session closed before its preface was complete".to_owned(),
+                    by_peer: true,
+                }),
+                received => received,
+            })
     }
 
     fn poll_early_data(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
-        self.shared.with_session(self.session, |state| match state.bundle.recv(self.session, max, now()) {
-            RecvOutcome::Bytes(bytes) => Poll::Ready(Ok(bytes)),
-            RecvOutcome::Finished => Poll::Ready(Ok(Bytes::new())),
-            RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
-            RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
+        self.shared.with_session(self.session, |state| {
+            match state.bundle.recv(self.session, max, now()) {
+                RecvOutcome::Bytes(bytes) => Poll::Ready(Ok(bytes)),
+                RecvOutcome::Finished => Poll::Ready(Ok(Bytes::new())),
+                RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+                RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
+            }
         })
     }
 

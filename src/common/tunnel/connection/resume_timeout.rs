@@ -30,7 +30,9 @@ async fn expire_parked_sessions(shared: Arc<SharedBundle>) {
         };
         wakers.into_iter().for_each(std::task::Waker::wake);
         match next {
-            Some(at) => sleep_until(Instant::from_std(at).min(Instant::now() + CHECK_INTERVAL)).await,
+            Some(at) => {
+                sleep_until(Instant::from_std(at).min(Instant::now() + CHECK_INTERVAL)).await
+            }
             None => return,
         }
     }

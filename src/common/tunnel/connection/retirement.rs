@@ -31,7 +31,9 @@ impl RetirementHandle {
 
     /// Asks the peer to retire the session. The request is lost if the session's tunnel breaks.
     pub fn request_from_peer(&self, detail: &str) {
-        self.shared.with_session(self.session, |state| state.bundle.request_retirement(self.session, detail));
+        self.shared.with_session(self.session, |state| {
+            state.bundle.request_retirement(self.session, detail)
+        });
     }
 
     async fn wait_for_drain(&self, jitter: f64) -> String {
@@ -57,7 +59,9 @@ impl RetirementHandle {
     async fn wait_for_request(&self) -> String {
         let request = poll_fn(|cx| {
             let mut state = self.shared.state.lock();
-            let Some(slot) = state.slots.get_mut(&self.session) else { return Poll::Pending };
+            let Some(slot) = state.slots.get_mut(&self.session) else {
+                return Poll::Pending;
+            };
             register_waker(&mut slot.retirement_watcher, cx);
             slot.retirement.clone().map_or(Poll::Pending, Poll::Ready)
         });

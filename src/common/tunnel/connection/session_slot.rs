@@ -86,7 +86,8 @@ impl SessionSlot {
 
     /// Stores a request to retire the session, unless it has one. Returns the task to wake.
     pub(super) fn retire_at(&mut self, at: Instant, detail: String) -> Option<Waker> {
-        self.retirement.get_or_insert_with(|| Box::new(RetirementRequest { at, detail }));
+        self.retirement
+            .get_or_insert_with(|| Box::new(RetirementRequest { at, detail }));
         self.retirement_watcher.take()
     }
 
@@ -94,7 +95,9 @@ impl SessionSlot {
         match &self.open_state {
             OpenState::Pending => self.open_state = open_state,
             OpenState::Awaited(_) => {
-                if let OpenState::Awaited(waker) = std::mem::replace(&mut self.open_state, open_state) {
+                if let OpenState::Awaited(waker) =
+                    std::mem::replace(&mut self.open_state, open_state)
+                {
                     wakers.push(waker);
                 }
             }

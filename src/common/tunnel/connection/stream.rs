@@ -83,7 +83,12 @@ struct SessionFlows {
 
 impl SessionStream {
     pub(super) fn new(shared: Arc<SharedBundle>, session: u64, meter: Arc<SessionMeter>) -> Self {
-        Self { shared, session, meter, flows: None }
+        Self {
+            shared,
+            session,
+            meter,
+            flows: None,
+        }
     }
 
     /// Subjects the session's data to the limits of `inner`, and then to those of `outer`. Shapers that are
@@ -98,10 +103,19 @@ impl SessionStream {
 
     /// Waits until the bandwidth limits allow a read, and returns its size, which is at most `max` bytes.
     fn poll_recv_turn(&self, state: &mut BundleState, cx: &Context<'_>, max: usize) -> Poll<usize> {
-        let Some(flow) = self.flows.as_ref().map(|flows| &flows.recv).filter(|flow| flow.is_limited()) else {
+        let Some(flow) = self
+            .flows
+            .as_ref()
+            .map(|flows| &flows.recv)
+            .filter(|flow| flow.is_limited())
+        else {
             return Poll::Ready(max);
         };
-        let Some(buffers) = state.bundle.buffers_mut(self.session).filter(|one| one.unread_len() > 0) else {
+        let Some(buffers) = state
+            .bundle
+            .buffers_mut(self.session)
+            .filter(|one| one.unread_len() > 0)
+        else {
             return Poll::Ready(max);
         };
         let allowance = ready!(flow.poll_allowance(cx, buffers.unread_len()));
@@ -119,7 +133,10 @@ impl SessionStream {
     /// Passes the result of a read to [`Self::watch_first_read`], if it is the first.
     fn report_first_read(&self, state: &mut BundleState, read: impl FnOnce() -> FirstRead) {
         if self.meter.received() == 0
-            && let Some(watcher) = state.slots.get_mut(&self.session).and_then(|slot| slot.first_read.take())
+            && let Some(watcher) = state
+                .slots
+                .get_mut(&self.session)
+                .and_then(|slot| slot.first_read.take())
         {
             // The watcher may have stopped waiting.
             let _ = watcher.send(read());
@@ -128,7 +145,10 @@ impl SessionStream {
 
     /// Returns the sending direction if a bandwidth limit applies to it.
     fn limited_send_flow(&self) -> Option<&ShapedFlow> {
-        self.flows.as_ref().map(|flows| &flows.send).filter(|flow| flow.is_limited())
+        self.flows
+            .as_ref()
+            .map(|flows| &flows.send)
+            .filter(|flow| flow.is_limited())
     }
 
     /// Waits for the session's turn, then queues the result of `take`, which returns as many of the first
@@ -145,7 +165,10 @@ impl SessionStream {
                 Ok(capacity) if capacity > 0 => {
                     let wanted = len.min(capacity);
                     let mut bytes = take(ready!(flow.poll_allowance(cx, wanted)).min(wanted));
-                    state.bundle.send(self.session, &mut bytes).inspect(|count| flow.consume(*count))
+                    state
+                        .bundle
+                        .send(self.session, &mut bytes)
+                        .inspect(|count| flow.consume(*count))
                 }
                 other => other,
             };
@@ -162,13 +185,22 @@ impl SessionStream {
     /// rather than the target. Valid on the gateway once the open has succeeded. It is 0 if the gateway sent
     /// no preface.
     pub fn preface_len(&self) -> usize {
-        self.shared.state.lock().bundle.preface_len(self.session).into()
+        self.shared
+            .state
+            .lock()
+            .bundle
+            .preface_len(self.session)
+            .into()
     }
 
     /// Replaces the configured resume timeout for a session that this side has just opened.
     pub fn set_resume_timeout(&self, timeout: Duration) {
         // The other side rejects a request that was delayed.
-        self.shared.state.lock().bundle.set_resume_timeout(self.session, timeout);
+        self.shared
+            .state
+            .lock()
+            .bundle
+            .set_resume_timeout(self.session, timeout);
     }
 
     /// The session's byte counters, which outlive the stream.
@@ -180,7 +212,13 @@ impl SessionStream {
     /// when the stream is dropped. The receiver fails if the stream is dropped before any of that has happened.
     pub fn watch_first_read(&self) -> oneshot::Receiver<FirstRead> {
         let (sender, receiver) = oneshot::channel();
-        self.shared.state.lock().slots.entry(self.session).or_default().first_read = Some(sender);
+        self.shared
+            .state
+            .lock()
+            .slots
+            .entry(self.session)
+            .or_default()
+            .first_read = Some(sender);
         receiver
     }
 
@@ -188,7 +226,10 @@ impl SessionStream {
     pub async fn peek_first_read(&self) -> FirstRead {
         let peek = poll_fn(|cx| {
             self.shared.with_session(self.session, |state| {
-                if let Some(bytes) = state.bundle.buffers_mut(self.session).and_then(|buffers| buffers.peek())
+                if let Some(bytes) = state
+                    .bundle
+                    .buffers_mut(self.session)
+                    .and_then(|buffers| buffers.peek())
                 {
                     return Poll::Ready(Ok(FirstRead::Data(bytes)));
                 }
@@ -201,7 +242,8 @@ impl SessionStream {
                 }
             })
         });
-        peek.await.unwrap_or_else(|error| FirstRead::Reset(error.reason))
+        peek.await
+            .unwrap_or_else(|error| FirstRead::Reset(error.reason))
     }
 
     /// Receives up to 64 KiB without copying. Returns `None` at EOF.
@@ -219,7 +261,11 @@ impl SessionStream {
     /// # Errors
     ///
     /// Fails if the session is reset.
-    pub async fn recv_many(&self, max: usize, out: &mut VecDeque<Bytes>) -> Result<bool, SessionError> {
+    pub async fn recv_many(
+        &self,
+        max: usize,
+        out: &mut VecDeque<Bytes>,
+    ) -> Result<bool, SessionError> {
         poll_fn(|cx| self.poll_recv_many(cx, max, out)).await
     }
 
@@ -312,12 +358,17 @@ impl SessionStream {
     /// # Errors
     ///
     /// Fails if the session is reset or already closed for writing.
-    pub fn poll_send_bytes(&self, cx: &mut Context<'_>, bytes: &mut Bytes) -> Poll<io::Result<usize>> {
+    pub fn poll_send_bytes(
+        &self,
+        cx: &mut Context<'_>,
+        bytes: &mut Bytes,
+    ) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
         if let Some(flow) = self.limited_send_flow() {
-            let count = ready!(self.poll_send_shaped(cx, flow, bytes.len(), |count| bytes.slice(..count)))?;
+            let count =
+                ready!(self.poll_send_shaped(cx, flow, bytes.len(), |count| bytes.slice(..count)))?;
             bytes.advance(count);
             return Poll::Ready(Ok(count));
         }
@@ -349,26 +400,42 @@ impl SessionStream {
     /// Closes the sending direction once the queued bytes are sent.
     pub fn finish(&self) {
         self.meter.finished.store(true, Relaxed);
-        self.shared.with_session(self.session, |state| state.bundle.finish(self.session));
+        self.shared
+            .with_session(self.session, |state| state.bundle.finish(self.session));
     }
 
     /// Resets the session in both directions, and sends the reason to the peer.
     pub fn reset(&self, reason: ResetReason, detail: &str) {
         self.shared.with_session(self.session, |state| {
             state.bundle.reset(self.session, reason, detail);
-            let error = SessionError { reason, detail: detail.to_owned(), by_peer: false };
-            state.slots.entry(self.session).or_default().error.get_or_insert(error);
+            let error = SessionError {
+                reason,
+                detail: detail.to_owned(),
+                by_peer: false,
+            };
+            state
+                .slots
+                .entry(self.session)
+                .or_default()
+                .error
+                .get_or_insert(error);
         });
     }
 
     /// Returns a handle with which another task can reset the session.
     pub fn resetter(&self) -> SessionResetter {
-        SessionResetter { shared: self.shared.clone(), session: self.session }
+        SessionResetter {
+            shared: self.shared.clone(),
+            session: self.session,
+        }
     }
 
     /// Returns a handle with which another task can learn that the session should be retired.
     pub fn retirement_handle(&self) -> RetirementHandle {
-        RetirementHandle { shared: self.shared.clone(), session: self.session }
+        RetirementHandle {
+            shared: self.shared.clone(),
+            session: self.session,
+        }
     }
 
     /// Closes the sending direction, waits until the peer has read everything, and ends the session without
@@ -408,7 +475,9 @@ impl SessionStream {
             let BundleState { slots, bundle, .. } = &mut *state;
             let slot = slots.entry(self.session).or_default();
             match &slot.error {
-                Some(error) if !bundle.is_readable_after_close(self.session) => Poll::Ready(error.clone()),
+                Some(error) if !bundle.is_readable_after_close(self.session) => {
+                    Poll::Ready(error.clone())
+                }
                 _ => {
                     register_waker(&mut slot.reset_watcher, cx);
                     Poll::Pending
@@ -440,7 +509,9 @@ impl SessionStream {
                 io::ErrorKind::BrokenPipe,
                 "the session is already closed for writing",
             ))),
-            Err(SessionSendError::Gone) => Poll::Ready(Err(state.session_error(self.session).into())),
+            Err(SessionSendError::Gone) => {
+                Poll::Ready(Err(state.session_error(self.session).into()))
+            }
         }
     }
 }
@@ -458,7 +529,14 @@ impl SessionResetter {
         let mut wakers = Vec::new();
         self.shared.with_session(self.session, |state| {
             if let Some(slot) = state.slots.get_mut(&self.session) {
-                slot.fail(SessionError { reason, detail: detail.to_owned(), by_peer: false }, &mut wakers);
+                slot.fail(
+                    SessionError {
+                        reason,
+                        detail: detail.to_owned(),
+                        by_peer: false,
+                    },
+                    &mut wakers,
+                );
                 state.bundle.reset(self.session, reason, detail);
             }
         });
@@ -467,7 +545,11 @@ impl SessionResetter {
 }
 
 impl AsyncRead for SessionStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let filled = buf.filled().len();
         while buf.remaining() > 0 {
             match self.poll_recv_bytes(cx, buf.remaining()) {
@@ -484,7 +566,11 @@ impl AsyncRead for SessionStream {
 }
 
 impl AsyncWrite for SessionStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
     }
 
@@ -515,9 +601,9 @@ impl AsyncWrite for SessionStream {
         self.shared.with_session(self.session, |state| {
             // Check the capacity first, to avoid copying bytes that cannot be queued.
             let sent = match state.bundle.send_capacity(self.session) {
-                Ok(capacity) if capacity > 0 => {
-                    state.bundle.send(self.session, &mut copy_front(capacity.min(length)))
-                }
+                Ok(capacity) if capacity > 0 => state
+                    .bundle
+                    .send(self.session, &mut copy_front(capacity.min(length))),
                 other => other,
             };
             self.handle_send_result(state, cx, sent)
@@ -538,7 +624,11 @@ impl AsyncWrite for SessionStream {
 impl Drop for SessionStream {
     fn drop(&mut self) {
         self.shared.with_session(self.session, |state| {
-            if let Some(error) = state.slots.get(&self.session).and_then(|slot| slot.error.as_ref()) {
+            if let Some(error) = state
+                .slots
+                .get(&self.session)
+                .and_then(|slot| slot.error.as_ref())
+            {
                 let reason = error.reason;
                 self.report_first_read(state, || FirstRead::Reset(reason));
             }
@@ -552,6 +642,8 @@ impl tonic::transport::server::Connected for SessionStream {
     type ConnectInfo = SessionInfo;
 
     fn connect_info(&self) -> SessionInfo {
-        SessionInfo { session: self.session }
+        SessionInfo {
+            session: self.session,
+        }
     }
 }

@@ -51,9 +51,16 @@ impl TrackedSockets {
 impl TrackedSocket {
     /// `agent_hello` is the hello of the side that has the agent's role.
     pub(super) fn new(endpoints: TcpEndpoints, agent_hello: &Hello) -> Arc<Self> {
-        let tunnel =
-            if agent_hello.is_bulk_connection() { "bulk".to_owned() } else { agent_hello.slot.to_string() };
-        Arc::new(Self { endpoints, tunnel, last: Mutex::default() })
+        let tunnel = if agent_hello.is_bulk_connection() {
+            "bulk".to_owned()
+        } else {
+            agent_hello.slot.to_string()
+        };
+        Arc::new(Self {
+            endpoints,
+            tunnel,
+            last: Mutex::default(),
+        })
     }
 
     /// Queries the kernel, and adds the change since the previous sample to the counters.
@@ -61,13 +68,22 @@ impl TrackedSocket {
         // Held during the query, so that concurrent samples are counted in order.
         let mut last = self.last.lock();
         let info = self.endpoints.info().ok()?;
-        let (before, _) = last.replace((info.clone(), detail)).unwrap_or((TcpInfo::default(), detail));
-        let tunnel = if detail == MetricDetail::PerTunnel { self.tunnel.as_str() } else { "all" };
+        let (before, _) = last
+            .replace((info.clone(), detail))
+            .unwrap_or((TcpInfo::default(), detail));
+        let tunnel = if detail == MetricDetail::PerTunnel {
+            self.tunnel.as_str()
+        } else {
+            "all"
+        };
         let labels = metric_labels(tunnel, &info.congestion_control);
         counter!(TCP_SEGMENTS_TOTAL, &labels)
             .increment(info.segments_sent.wrapping_sub(before.segments_sent).into());
-        counter!(TCP_RETRANSMITS_TOTAL, &labels)
-            .increment(info.segments_retransmitted.wrapping_sub(before.segments_retransmitted).into());
+        counter!(TCP_RETRANSMITS_TOTAL, &labels).increment(
+            info.segments_retransmitted
+                .wrapping_sub(before.segments_retransmitted)
+                .into(),
+        );
         Some(info)
     }
 }
@@ -76,16 +92,25 @@ impl Drop for TrackedSocket {
     /// A gauge cannot be unregistered, but the exporter omits NaN values.
     fn drop(&mut self) {
         if let Some((info, MetricDetail::PerTunnel)) = &*self.last.get_mut() {
-            gauge!(TCP_RTT_SECONDS, &metric_labels(&self.tunnel, &info.congestion_control)).set(f64::NAN);
+            gauge!(
+                TCP_RTT_SECONDS,
+                &metric_labels(&self.tunnel, &info.congestion_control)
+            )
+            .set(f64::NAN);
         }
     }
 }
 
 /// Samples the sockets and updates the metrics. Omits sockets for which the system has no statistics.
-pub(super) fn sample_sockets(sockets: &[Arc<TrackedSocket>], detail: MetricDetail) -> Vec<TunnelTcpStats> {
+pub(super) fn sample_sockets(
+    sockets: &[Arc<TrackedSocket>],
+    detail: MetricDetail,
+) -> Vec<TunnelTcpStats> {
     let mut by_tunnel: BTreeMap<&str, TunnelTcpStats> = BTreeMap::new();
     for socket in sockets {
-        let Some(info) = socket.sample(detail) else { continue };
+        let Some(info) = socket.sample(detail) else {
+            continue;
+        };
         let stats = by_tunnel.entry(socket.tunnel.as_str()).or_default();
         stats.tunnel.clone_from(&socket.tunnel);
         stats.connections += 1;
@@ -104,5 +129,8 @@ pub(super) fn sample_sockets(sockets: &[Arc<TrackedSocket>], detail: MetricDetai
 }
 
 fn metric_labels(tunnel: &str, congestion_control: &str) -> [(&'static str, String); 2] {
-    [("tunnel", tunnel.to_owned()), ("congestion_control", congestion_control.to_owned())]
+    [
+        ("tunnel", tunnel.to_owned()),
+        ("congestion_control", congestion_control.to_owned()),
+    ]
 }

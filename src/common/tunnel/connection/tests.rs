@@ -49,7 +49,12 @@ where
     let budget = Budget::default();
     let (gateway, driver) = start_tunnel(left, TunnelRole::Gateway, &budget);
     let (agent, other) = start_tunnel(right, TunnelRole::Agent, &budget);
-    TunnelPair { gateway, agent, drivers: [tokio::spawn(driver), tokio::spawn(other)], budget }
+    TunnelPair {
+        gateway,
+        agent,
+        drivers: [tokio::spawn(driver), tokio::spawn(other)],
+        budget,
+    }
 }
 
 fn start_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
@@ -57,7 +62,14 @@ fn start_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     role: TunnelRole,
     budget: &Budget,
 ) -> (TunnelHandle, Driver<S>) {
-    run(stream, Bytes::new(), role, Config::default(), Hello::new(1, 1, 0), budget)
+    run(
+        stream,
+        Bytes::new(),
+        role,
+        Config::default(),
+        Hello::new(1, 1, 0),
+        budget,
+    )
 }
 
 impl TunnelPair {
@@ -70,7 +82,9 @@ impl TunnelPair {
 }
 
 fn test_bytes(len: usize) -> Vec<u8> {
-    (0..len).map(|i| (i.wrapping_mul(31) ^ (i >> 7)) as u8).collect()
+    (0..len)
+        .map(|i| (i.wrapping_mul(31) ^ (i >> 7)) as u8)
+        .collect()
 }
 
 #[tokio::test]
@@ -88,7 +102,13 @@ async fn session_opens_transfers_and_half_closes() {
     text.clear();
     gateway_stream.read_to_string(&mut text).await.unwrap();
     assert_eq!(text, "answer");
-    assert_eq!((gateway_stream.meter().sent(), gateway_stream.meter().received()), (8, 6));
+    assert_eq!(
+        (
+            gateway_stream.meter().sent(),
+            gateway_stream.meter().received()
+        ),
+        (8, 6)
+    );
     let error = gateway_stream.write_all(b"more").await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
 }
@@ -109,7 +129,10 @@ async fn bulk_transfer_survives_odd_buffer_size() {
         count.unwrap();
         received
     };
-    let (a, b) = tokio::join!(pump(gateway_stream, bytes.clone()), pump(agent_stream, bytes.clone()));
+    let (a, b) = tokio::join!(
+        pump(gateway_stream, bytes.clone()),
+        pump(agent_stream, bytes.clone())
+    );
     assert!(a == bytes && b == bytes);
     let released = async {
         while pair.budget.held_bytes() + pair.budget.window_growth() > 0 {
@@ -123,7 +146,11 @@ async fn bulk_transfer_survives_odd_buffer_size() {
 #[tokio::test]
 async fn first_bytes_arrive_with_the_open() {
     let pair = tunnel_pair(64 * 1024);
-    let (mut gateway_stream, response) = pair.gateway.open_early(OpenRequest::resource("db")).await.unwrap();
+    let (mut gateway_stream, response) = pair
+        .gateway
+        .open_early(OpenRequest::resource("db"))
+        .await
+        .unwrap();
     gateway_stream.write_all(b"early").await.unwrap();
     let incoming = pair.agent.accept().await.unwrap();
     assert_eq!(incoming.request().name, "db");
@@ -139,14 +166,32 @@ async fn first_bytes_arrive_with_the_open() {
 async fn rejected_open_returns_its_result_code() {
     let pair = tunnel_pair(64 * 1024);
     let refuse = async {
-        pair.agent.accept().await.unwrap().reject(OpenResult::DnsFailed, "no such name");
+        pair.agent
+            .accept()
+            .await
+            .unwrap()
+            .reject(OpenResult::DnsFailed, "no such name");
         drop(pair.agent.accept().await.unwrap());
     };
     let open = async {
-        let refused = pair.gateway.open(OpenRequest::resource("db")).await.unwrap_err();
+        let refused = pair
+            .gateway
+            .open(OpenRequest::resource("db"))
+            .await
+            .unwrap_err();
         let detail = "no such name".to_owned();
-        assert_eq!(refused, OpenError::Rejected { result: OpenResult::DnsFailed, detail });
-        let dropped = pair.gateway.open(OpenRequest::resource("db")).await.unwrap_err();
+        assert_eq!(
+            refused,
+            OpenError::Rejected {
+                result: OpenResult::DnsFailed,
+                detail
+            }
+        );
+        let dropped = pair
+            .gateway
+            .open(OpenRequest::resource("db"))
+            .await
+            .unwrap_err();
         assert_eq!(dropped.result(), Some(OpenResult::Internal));
     };
     tokio::join!(refuse, open);
@@ -163,7 +208,10 @@ async fn dropped_open_cancels_the_incoming_session() {
     timeout(SECOND, incoming.canceled()).await.unwrap();
     let mut agent_stream = incoming.accept();
     let error = agent_stream.read_u8().await.unwrap_err();
-    assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::CallerDisconnected);
+    assert_eq!(
+        SessionError::from_io_error(&error).unwrap().reason,
+        ResetReason::CallerDisconnected
+    );
 }
 
 #[tokio::test]
@@ -178,7 +226,10 @@ async fn reset_surfaces_as_error_with_reason() {
         (cut.reason, cut.detail.as_str(), cut.by_peer),
         (ResetReason::TargetReset, "connection reset by target", true)
     );
-    assert_eq!(gateway_stream.write(b"x").await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    assert_eq!(
+        gateway_stream.write(b"x").await.unwrap_err().kind(),
+        io::ErrorKind::ConnectionReset
+    );
     assert_eq!(gateway_stream.wait_for_reset().await, *cut);
 }
 
@@ -188,7 +239,10 @@ async fn dropped_stream_resets_instead_of_eof() {
     let (gateway_stream, mut agent_stream) = pair.open().await;
     drop(gateway_stream);
     let error = agent_stream.read_u8().await.unwrap_err();
-    assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::CallerDisconnected);
+    assert_eq!(
+        SessionError::from_io_error(&error).unwrap().reason,
+        ResetReason::CallerDisconnected
+    );
 }
 
 #[tokio::test]
@@ -197,9 +251,19 @@ async fn handle_resets_session_in_use_by_another_task() {
     let (mut gateway_stream, mut agent_stream) = pair.open().await;
     let reading = tokio::spawn(async move { gateway_stream.read_u8().await });
     tokio::task::yield_now().await;
-    pair.gateway.reset(agent_stream.id(), ResetReason::Disabled, "disabled by the operator");
-    for error in [reading.await.unwrap().unwrap_err(), agent_stream.read_u8().await.unwrap_err()] {
-        assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::Disabled);
+    pair.gateway.reset(
+        agent_stream.id(),
+        ResetReason::Disabled,
+        "disabled by the operator",
+    );
+    for error in [
+        reading.await.unwrap().unwrap_err(),
+        agent_stream.read_u8().await.unwrap_err(),
+    ] {
+        assert_eq!(
+            SessionError::from_io_error(&error).unwrap().reason,
+            ResetReason::Disabled
+        );
     }
 }
 
@@ -210,8 +274,15 @@ async fn drain_rejects_new_sessions_and_waits_for_open_ones() {
     let agent = pair.agent.clone();
     let drain = tokio::spawn(async move { agent.drain(10 * SECOND, "upgrade").await });
     let mut status = pair.gateway.status();
-    status.wait_for(|status| status.peer_drain.is_some()).await.unwrap();
-    let refused = pair.gateway.open(OpenRequest::resource("db")).await.unwrap_err();
+    status
+        .wait_for(|status| status.peer_drain.is_some())
+        .await
+        .unwrap();
+    let refused = pair
+        .gateway
+        .open(OpenRequest::resource("db"))
+        .await
+        .unwrap_err();
     assert_eq!(refused.result(), Some(OpenResult::Draining));
     assert!(!drain.is_finished());
     for stream in [&mut gateway_stream, &mut agent_stream] {
@@ -228,11 +299,22 @@ async fn drain_rejects_new_sessions_and_waits_for_open_ones() {
 async fn distant_drain_retires_nothing_until_its_deadline_is_moved_up() {
     let pair = tunnel_pair(64 * 1024);
     let (gateway_stream, agent_stream) = pair.open().await;
-    let handles = [gateway_stream.retirement_handle(), agent_stream.retirement_handle()];
+    let handles = [
+        gateway_stream.retirement_handle(),
+        agent_stream.retirement_handle(),
+    ];
     let waiting = handles.map(|handle| tokio::spawn(async move { handle.requested(1.0).await }));
-    assert!(timeout(600 * SECOND, pair.agent.drain(3_600 * SECOND, "upgrade")).await.is_err());
+    assert!(
+        timeout(600 * SECOND, pair.agent.drain(3_600 * SECOND, "upgrade"))
+            .await
+            .is_err()
+    );
     assert!(!waiting.iter().any(JoinHandle::is_finished));
-    assert!(timeout(4 * SECOND, pair.agent.drain(30 * SECOND, "shutdown")).await.is_err());
+    assert!(
+        timeout(4 * SECOND, pair.agent.drain(30 * SECOND, "shutdown"))
+            .await
+            .is_err()
+    );
     for task in waiting {
         assert!(task.is_finished());
         assert_eq!(task.await.unwrap(), "shutdown");
@@ -245,19 +327,34 @@ async fn retire_frame_applies_to_one_session() {
     let (first, first_at_agent) = pair.open().await;
     let (second, _second_at_agent) = pair.open().await;
     first_at_agent.retirement_handle().request_from_peer("why");
-    assert_eq!(timeout(SECOND, first.retirement_handle().requested(0.0)).await.unwrap(), "why");
-    assert!(timeout(SECOND, second.retirement_handle().requested(0.0)).await.is_err());
+    assert_eq!(
+        timeout(SECOND, first.retirement_handle().requested(0.0))
+            .await
+            .unwrap(),
+        "why"
+    );
+    assert!(
+        timeout(SECOND, second.retirement_handle().requested(0.0))
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn retired_session_ends_only_after_a_slow_reader_has_read_everything() {
     let pair = tunnel_pair(64 * 1024);
     let (mut gateway_stream, agent_stream) = pair.open().await;
-    agent_stream.send_bytes(test_bytes(1_000).into()).await.unwrap();
+    agent_stream
+        .send_bytes(test_bytes(1_000).into())
+        .await
+        .unwrap();
     let closing = tokio::spawn(async move { agent_stream.close_retired().await });
     sleep(60 * SECOND).await;
     gateway_stream.read_exact(&mut [0; 1_000]).await.unwrap();
-    assert_eq!(gateway_stream.wait_for_reset().await.reason, ResetReason::Retired);
+    assert_eq!(
+        gateway_stream.wait_for_reset().await.reason,
+        ResetReason::Retired
+    );
     closing.await.unwrap();
 }
 
@@ -267,7 +364,10 @@ async fn drain_returns_count_of_reset_sessions() {
     let (mut gateway_stream, _far) = pair.open().await;
     assert_eq!(pair.agent.drain(SECOND, "").await, 1);
     let error = gateway_stream.read_u8().await.unwrap_err();
-    assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::Draining);
+    assert_eq!(
+        SessionError::from_io_error(&error).unwrap().reason,
+        ResetReason::Draining
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,12 +375,26 @@ async fn close_reaches_peer_and_stops_both_drivers() {
     let pair = tunnel_pair(64 * 1024);
     let (mut gateway_stream, _far) = pair.open().await;
     pair.agent.close(CloseReason::Shutdown, "bye");
-    let expected = TunnelClosed { reason: CloseReason::Shutdown, detail: "bye".into(), by_peer: true };
-    assert_eq!(timeout(SECOND, pair.gateway.closed()).await.unwrap(), expected);
+    let expected = TunnelClosed {
+        reason: CloseReason::Shutdown,
+        detail: "bye".into(),
+        by_peer: true,
+    };
+    assert_eq!(
+        timeout(SECOND, pair.gateway.closed()).await.unwrap(),
+        expected
+    );
     let error = gateway_stream.read_u8().await.unwrap_err();
-    assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::TunnelLost);
+    assert_eq!(
+        SessionError::from_io_error(&error).unwrap().reason,
+        ResetReason::TunnelLost
+    );
     assert!(pair.agent.accept().await.is_none() && pair.agent.accept().await.is_none());
-    let lost = pair.gateway.open(OpenRequest::resource("db")).await.unwrap_err();
+    let lost = pair
+        .gateway
+        .open(OpenRequest::resource("db"))
+        .await
+        .unwrap_err();
     assert_eq!(lost, OpenError::TunnelLost(expected));
     for driver in pair.drivers {
         timeout(SECOND, driver).await.unwrap().unwrap();
@@ -293,9 +407,15 @@ async fn connection_loss_closes_tunnel_immediately() {
     let (mut gateway_stream, _far) = pair.open().await;
     pair.drivers[1].abort();
     let closed = timeout(SECOND, pair.gateway.closed()).await.unwrap();
-    assert_eq!((closed.reason, closed.by_peer), (CloseReason::ConnectionLost, false));
+    assert_eq!(
+        (closed.reason, closed.by_peer),
+        (CloseReason::ConnectionLost, false)
+    );
     assert!(gateway_stream.read_u8().await.is_err());
-    assert_eq!(timeout(SECOND, pair.agent.closed()).await.unwrap().reason, CloseReason::ConnectionLost);
+    assert_eq!(
+        timeout(SECOND, pair.agent.closed()).await.unwrap().reason,
+        CloseReason::ConnectionLost
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -312,23 +432,38 @@ async fn echo_check_passes_and_oversized_echo_is_reset() {
     let mut stream = pair.gateway.open(OpenRequest::echo()).await.unwrap();
     let _ = stream.write_all(&unlimited).await;
     let error = stream.read_to_end(&mut Vec::new()).await.unwrap_err();
-    assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::Overflow);
+    assert_eq!(
+        SessionError::from_io_error(&error).unwrap().reason,
+        ResetReason::Overflow
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_tunnel_stays_alive_and_silent_peer_times_out() {
     let cut = Arc::new(AtomicBool::new(false));
     let (left, right) = duplex(64 * 1024);
-    let pair = tunnel_pair_over(StallableStream { inner: left, stalled: cut.clone() }, right);
+    let pair = tunnel_pair_over(
+        StallableStream {
+            inner: left,
+            stalled: cut.clone(),
+        },
+        right,
+    );
     pair.gateway.ready().await.unwrap();
     sleep(60 * SECOND).await;
     assert_eq!(pair.gateway.stats().liveness, Liveness::Alive);
     cut.store(true, Relaxed);
     let started_at = Instant::now();
     let mut status = pair.agent.status();
-    status.wait_for(|status| status.liveness == Liveness::Suspect).await.unwrap();
+    status
+        .wait_for(|status| status.liveness == Liveness::Suspect)
+        .await
+        .unwrap();
     let silence = started_at.elapsed();
-    assert!(silence >= 2 * SECOND && silence <= 4 * SECOND, "{silence:?} of silence");
+    assert!(
+        silence >= 2 * SECOND && silence <= 4 * SECOND,
+        "{silence:?} of silence"
+    );
     let closed = pair.agent.closed().await;
     assert_eq!(closed.reason, CloseReason::ConnectionLost);
     assert!(started_at.elapsed() <= 8 * SECOND);
@@ -338,14 +473,26 @@ async fn idle_tunnel_stays_alive_and_silent_peer_times_out() {
 async fn blocked_write_does_not_stop_reading() {
     let shut = Arc::new(AtomicBool::new(false));
     let (left, right) = duplex(64 * 1024);
-    let pair = tunnel_pair_over(StallableStream { inner: left, stalled: shut.clone() }, right);
+    let pair = tunnel_pair_over(
+        StallableStream {
+            inner: left,
+            stalled: shut.clone(),
+        },
+        right,
+    );
     let (gateway_stream, mut agent_stream) = pair.open().await;
     shut.store(true, Relaxed);
-    gateway_stream.send_bytes(Bytes::from(test_bytes(100_000))).await.unwrap();
+    gateway_stream
+        .send_bytes(Bytes::from(test_bytes(100_000)))
+        .await
+        .unwrap();
     agent_stream.write_all(&test_bytes(200_000)).await.unwrap();
     let mut received = Vec::new();
     let mut reader = gateway_stream.take(200_000);
-    timeout(SECOND, reader.read_to_end(&mut received)).await.unwrap().unwrap();
+    timeout(SECOND, reader.read_to_end(&mut received))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(received, test_bytes(200_000));
 }
 
@@ -366,8 +513,16 @@ impl AsyncRead for StallableStream {
 }
 
 impl AsyncWrite for StallableStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.stalled.load(Relaxed) { Poll::Pending } else { Pin::new(&mut self.inner).poll_write(cx, buf) }
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.stalled.load(Relaxed) {
+            Poll::Pending
+        } else {
+            Pin::new(&mut self.inner).poll_write(cx, buf)
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -401,18 +556,30 @@ async fn malformed_input_closes_tunnel_with_protocol_error() {
     unknown.extend_from_slice(&[77; 16]);
     let cases = [
         (BytesMut::from(&b"GET / HTTP/1.1\r\n\r\n"[..]), "WebSocket"),
-        (websocket_message(Opcode::Binary, &[9; 16]), "pong frame: flags"),
-        (websocket_message(Opcode::Binary, &unknown), "unknown mandatory frame type 77"),
+        (
+            websocket_message(Opcode::Binary, &[9; 16]),
+            "pong frame: flags",
+        ),
+        (
+            websocket_message(Opcode::Binary, &unknown),
+            "unknown mandatory frame type 77",
+        ),
     ];
     for (bytes, expected) in cases {
         let (mut peer, gateway, driver) = gateway_with_raw_peer();
         peer.write_all(&bytes).await.unwrap();
         let closed = timeout(SECOND, gateway.closed()).await.unwrap();
-        assert_eq!((closed.reason, closed.by_peer), (CloseReason::ProtocolError, false));
+        assert_eq!(
+            (closed.reason, closed.by_peer),
+            (CloseReason::ProtocolError, false)
+        );
         assert!(closed.detail.contains(expected), "{}", closed.detail);
         let mut received = Vec::new();
         peer.read_to_end(&mut received).await.unwrap();
-        assert!(String::from_utf8_lossy(&received).contains(expected), "the peer receives the reason");
+        assert!(
+            String::from_utf8_lossy(&received).contains(expected),
+            "the peer receives the reason"
+        );
         drop(peer);
         timeout(SECOND, driver).await.unwrap().unwrap();
     }
@@ -425,17 +592,26 @@ async fn missing_hello_times_out() {
     assert!(gateway.ready().await.is_err());
     assert_eq!(started_at.elapsed().as_secs(), 5);
     driver.await.unwrap();
-    assert_eq!(started_at.elapsed().as_secs(), 6, "the driver stops after the close timeout");
+    assert_eq!(
+        started_at.elapsed().as_secs(),
+        6,
+        "the driver stops after the close timeout"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn websocket_pings_are_answered() {
     let (mut peer, _gateway, _driver) = gateway_with_raw_peer();
-    peer.write_all(&websocket_message(Opcode::Ping, b"are you there")).await.unwrap();
+    peer.write_all(&websocket_message(Opcode::Ping, b"are you there"))
+        .await
+        .unwrap();
     let mut received = vec![0; 2048];
     let answered = async {
         let mut len = 0;
-        while !received[..len].windows(15).any(|window| window == b"\x8a\x0dare you there") {
+        while !received[..len]
+            .windows(15)
+            .any(|window| window == b"\x8a\x0dare you there")
+        {
             len += peer.read(&mut received[len..]).await.unwrap();
         }
     };
@@ -451,10 +627,23 @@ async fn bytes_buffered_during_upgrade_are_decoded() {
     let (head, tail) = early.split_at(9);
     left.write_all(tail).await.unwrap();
     let read_buf = Bytes::copy_from_slice(head);
-    let (gateway, driver) =
-        run(right, read_buf, TunnelRole::Gateway, Config::default(), Hello::new(1, 1, 0), &Budget::default());
+    let (gateway, driver) = run(
+        right,
+        read_buf,
+        TunnelRole::Gateway,
+        Config::default(),
+        Hello::new(1, 1, 0),
+        &Budget::default(),
+    );
     tokio::spawn(driver);
-    assert_eq!(timeout(SECOND, gateway.ready()).await.unwrap().unwrap().boot_id, 5);
+    assert_eq!(
+        timeout(SECOND, gateway.ready())
+            .await
+            .unwrap()
+            .unwrap()
+            .boot_id,
+        5
+    );
 }
 
 /// A stream whose peer has closed without the runtime having noticed.
@@ -477,7 +666,11 @@ impl AsyncRead for SilentlyClosedStream {
 }
 
 impl AsyncWrite for SilentlyClosedStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -498,26 +691,51 @@ async fn open_is_not_sent_on_connection_closed_by_peer() {
     let (agent, driver) = start_tunnel(right, TunnelRole::Agent, &budget);
     tokio::spawn(driver);
     let bundles = Bundles::new(TunnelRole::Gateway, Config::default(), budget);
-    let stream = SilentlyClosedStream { ended: ended.clone(), stream: left };
-    let negotiated = bundles.handshake(stream, Bytes::new(), Hello::new(2, 1, 0)).await.unwrap();
-    let (gateway, driver) = bundles.join(1, negotiated.with_close_check(|stream| stream.ended.load(Relaxed)));
+    let stream = SilentlyClosedStream {
+        ended: ended.clone(),
+        stream: left,
+    };
+    let negotiated = bundles
+        .handshake(stream, Bytes::new(), Hello::new(2, 1, 0))
+        .await
+        .unwrap();
+    let (gateway, driver) = bundles.join(
+        1,
+        negotiated.with_close_check(|stream| stream.ended.load(Relaxed)),
+    );
     let driving = tokio::spawn(driver);
     gateway.ready().await.unwrap();
     ended.store(true, Relaxed);
 
-    let (stream, response) = gateway.open_early(OpenRequest::resource("db")).await.unwrap();
-    stream.send_bytes(Bytes::from_static(b"hello")).await.unwrap();
+    let (stream, response) = gateway
+        .open_early(OpenRequest::resource("db"))
+        .await
+        .unwrap();
+    stream
+        .send_bytes(Bytes::from_static(b"hello"))
+        .await
+        .unwrap();
     let error = timeout(SECOND, response).await.unwrap().unwrap_err();
-    assert_eq!(error.result(), Some(OpenResult::Internal), "reported as a rejection: {error}");
+    assert_eq!(
+        error.result(),
+        Some(OpenResult::Internal),
+        "reported as a rejection: {error}"
+    );
     assert_eq!(driving.await.unwrap().reason, CloseReason::ConnectionLost);
-    assert!(agent.accept().await.is_none(), "the agent never received the open");
+    assert!(
+        agent.accept().await.is_none(),
+        "the agent never received the open"
+    );
 }
 
 #[tokio::test]
 async fn agent_can_read_preface_before_accepting() {
     for reads in [true, false] {
         let pair = tunnel_pair(64 * 1024);
-        let request = OpenRequest { preface: 7, ..OpenRequest::resource("db") };
+        let request = OpenRequest {
+            preface: 7,
+            ..OpenRequest::resource("db")
+        };
         let (gateway_stream, response) = pair.gateway.open_early(request).await.unwrap();
         let incoming = pair.agent.accept().await.unwrap();
         let send = async {
@@ -546,14 +764,22 @@ async fn version_mismatch_closes_with_upgrade_hint() {
     let (mut peer, gateway_stream) = duplex(64 * 1024);
     let bundles = Bundles::new(TunnelRole::Agent, Config::default(), Budget::default());
     let greet = tokio::spawn(async move {
-        bundles.handshake(gateway_stream, Bytes::new(), Hello::new(1, 1, 0)).await.unwrap_err()
+        bundles
+            .handshake(gateway_stream, Bytes::new(), Hello::new(1, 1, 0))
+            .await
+            .unwrap_err()
     });
     // A hello from a version 3 gateway, followed by a frame that is invalid in this version.
     let mut hello = vec![1, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 0, 0, 0, 0, 0];
     hello.extend([0, 3, 0, 3, 0, 0, 0, 0, 0, 0, 0, 7, 0xff]);
     hello.extend([66; 16]);
     let mut wire = BytesMut::new();
-    websocket::encode_header(WebSocketSide::Server, Opcode::Binary, hello.len(), &mut wire);
+    websocket::encode_header(
+        WebSocketSide::Server,
+        Opcode::Binary,
+        hello.len(),
+        &mut wire,
+    );
     wire.extend_from_slice(&hello);
     peer.write_all(&wire).await.unwrap();
     let closed = greet.await.unwrap();
@@ -562,11 +788,18 @@ async fn version_mismatch_closes_with_upgrade_hint() {
             .to_owned();
     assert_eq!(
         closed,
-        TunnelClosed { reason: CloseReason::VersionMismatch, detail: detail.clone(), by_peer: false }
+        TunnelClosed {
+            reason: CloseReason::VersionMismatch,
+            detail: detail.clone(),
+            by_peer: false
+        }
     );
     let mut received = Vec::new();
     peer.read_to_end(&mut received).await.unwrap();
-    assert!(String::from_utf8_lossy(&received).contains(&detail), "the gateway receives the reason");
+    assert!(
+        String::from_utf8_lossy(&received).contains(&detail),
+        "the gateway receives the reason"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -577,7 +810,9 @@ async fn shaper_paces_each_direction_until_its_limit_is_lifted() {
     let limits = crate::shaper::ShaperPair::default();
     let meter = gateway_stream.meter();
     let agent_stream = agent_stream.with_shapers(Default::default(), limits.clone());
-    [&limits.send, &limits.recv].into_iter().for_each(|shaper| shaper.set_rate(Some(RATE)));
+    [&limits.send, &limits.recv]
+        .into_iter()
+        .for_each(|shaper| shaper.set_rate(Some(RATE)));
     let bytes = test_bytes(3 << 20);
     let exchange = async |stream: SessionStream| {
         let (mut reader, mut writer) = tokio::io::split(stream);
@@ -588,18 +823,27 @@ async fn shaper_paces_each_direction_until_its_limit_is_lifted() {
     };
     let observe = async {
         sleep(SECOND).await;
-        assert!((RATE * 90 / 100..RATE * 96 / 100).contains(&meter.received()), "{meter:?}");
+        assert!(
+            (RATE * 90 / 100..RATE * 96 / 100).contains(&meter.received()),
+            "{meter:?}"
+        );
         let mut previous = pair.gateway.stats().bytes_out;
         let start = pair.gateway.stats().bytes_out;
         for _ in 0..100 {
             sleep(SECOND / 100).await;
             let sent = pair.gateway.stats().bytes_out;
-            assert!(sent - std::mem::replace(&mut previous, sent) < RATE / 50, "the peer sent a burst");
+            assert!(
+                sent - std::mem::replace(&mut previous, sent) < RATE / 50,
+                "the peer sent a burst"
+            );
         }
         assert!(previous - start > RATE * 90 / 100);
-        [&limits.send, &limits.recv].into_iter().for_each(|shaper| shaper.set_rate(None));
+        [&limits.send, &limits.recv]
+            .into_iter()
+            .for_each(|shaper| shaper.set_rate(None));
         Instant::now()
     };
-    let ((), (), lifted_at) = tokio::join!(exchange(gateway_stream), exchange(agent_stream), observe);
+    let ((), (), lifted_at) =
+        tokio::join!(exchange(gateway_stream), exchange(agent_stream), observe);
     assert!(lifted_at.elapsed() < SECOND / 2);
 }

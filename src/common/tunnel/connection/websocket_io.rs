@@ -97,7 +97,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
     /// Returns whether the peer has closed the connection. Queries the socket directly, because the runtime
     /// may not have noticed yet.
     pub(super) fn is_peer_closed(&self) -> bool {
-        self.is_peer_closed.is_some_and(|is_peer_closed| is_peer_closed(&self.stream))
+        self.is_peer_closed
+            .is_some_and(|is_peer_closed| is_peer_closed(&self.stream))
     }
 
     /// Reads once, and appends the complete frames. Partial data frames are appended as they arrive.

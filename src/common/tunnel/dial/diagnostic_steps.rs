@@ -36,7 +36,11 @@ pub struct GatewayResponse {
 /// # Errors
 ///
 /// Fails if the URL is invalid, or if the outer TLS handshake or the upgrade fails or takes more than 5 s.
-pub async fn probe_websocket(url: &str, tls: &DialTls, transport: Transport) -> Result<Transport, DialError> {
+pub async fn probe_websocket(
+    url: &str,
+    tls: &DialTls,
+    transport: Transport,
+) -> Result<Transport, DialError> {
     Box::pin(open_websocket(&TunnelUrl::parse(url)?, tls, transport)).await
 }
 
@@ -45,11 +49,17 @@ pub async fn probe_websocket(url: &str, tls: &DialTls, transport: Transport) -> 
 /// # Errors
 ///
 /// Fails if the URL is invalid, or if the handshake fails or takes more than 5 s.
-pub async fn probe_tls(url: &str, tls: DialTls, transport: Transport) -> Result<TlsStream, DialError> {
+pub async fn probe_tls(
+    url: &str,
+    tls: DialTls,
+    transport: Transport,
+) -> Result<TlsStream, DialError> {
     let gateway = TunnelUrl::parse(url)?;
     let name = gateway.server_name()?;
-    configure_socket(transport.socket())
-        .map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
+    configure_socket(transport.socket()).map_err(|source| DialError::Connect {
+        address: gateway.authority.clone(),
+        source,
+    })?;
     tls_handshake(&gateway, name, tls.gateway, transport, UPGRADE_ALPN).await
 }
 
@@ -59,24 +69,39 @@ pub async fn probe_tls(url: &str, tls: DialTls, transport: Transport) -> Result<
 /// # Errors
 ///
 /// Fails if no response arrives within 5 s.
-pub async fn probe_authorization(url: &str, stream: TlsStream) -> Result<GatewayResponse, DialError> {
+pub async fn probe_authorization(
+    url: &str,
+    stream: TlsStream,
+) -> Result<GatewayResponse, DialError> {
     let gateway = TunnelUrl::parse(url)?;
     timeout(STEP_TIMEOUT, send_probe_request(&gateway, stream))
         .await
-        .map_err(|_| DialError::Timeout { step: "gateway request", after: STEP_TIMEOUT })?
+        .map_err(|_| DialError::Timeout {
+            step: "gateway request",
+            after: STEP_TIMEOUT,
+        })?
 }
 
-async fn send_probe_request(gateway: &TunnelUrl, stream: TlsStream) -> Result<GatewayResponse, DialError> {
-    let request_failed = |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(request_failed)?;
+async fn send_probe_request(
+    gateway: &TunnelUrl,
+    stream: TlsStream,
+) -> Result<GatewayResponse, DialError> {
+    let request_failed =
+        |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(request_failed)?;
     let request = Request::get(&gateway.path)
         .header(header::HOST, &gateway.authority)
         .header(header::USER_AGENT, "warren")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|_| DialError::Url { url: format!("https://{}{}", gateway.authority, gateway.path) })?;
-    let exchange =
-        async { Ok(read_probe_response(sender.send_request(request).await.map_err(request_failed)?).await) };
+        .map_err(|_| DialError::Url {
+            url: format!("https://{}{}", gateway.authority, gateway.path),
+        })?;
+    let exchange = async {
+        Ok(read_probe_response(sender.send_request(request).await.map_err(request_failed)?).await)
+    };
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {
         response = &mut exchange => response,
@@ -90,5 +115,10 @@ async fn read_probe_response(response: Response<Incoming>) -> GatewayResponse {
     let reason = header(REASON_HEADER);
     let date = header(header::DATE.as_str());
     let status = response.status().as_u16();
-    GatewayResponse { status, reason, text: read_body_text(response.into_body()).await, date }
+    GatewayResponse {
+        status,
+        reason,
+        text: read_body_text(response.into_body()).await,
+        date,
+    }
 }

@@ -35,7 +35,8 @@ impl Service<Request<Body>> for GatewayChannel {
             let Some(status) = middlebox_status(response.status(), response.headers()) else {
                 return Ok(response);
             };
-            let summary = MiddleboxResponse::new(status, &read_body_text(response.into_body()).await);
+            let summary =
+                MiddleboxResponse::new(status, &read_body_text(response.into_body()).await);
             Ok(Status::unavailable(summary.to_string()).into_http())
         })
     }
@@ -43,12 +44,16 @@ impl Service<Request<Body>> for GatewayChannel {
 
 /// Returns the HTTP status that a middlebox meant, or `None` if the response can be the gateway's.
 fn middlebox_status(status: StatusCode, headers: &HeaderMap) -> Option<StatusCode> {
-    let is_grpc = headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+    let is_grpc = headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
     if status != StatusCode::OK || !is_grpc {
         return Some(status);
     }
     // Envoy translates its own errors to gRPC. The gateway gives a reason whenever it denies a request.
-    let code = headers.get("grpc-status").filter(|_| !headers.contains_key(REASON_HEADER))?;
+    let code = headers
+        .get("grpc-status")
+        .filter(|_| !headers.contains_key(REASON_HEADER))?;
     match Code::from_bytes(code.as_bytes()) {
         Code::Unauthenticated => Some(StatusCode::UNAUTHORIZED),
         Code::PermissionDenied => Some(StatusCode::FORBIDDEN),
@@ -67,18 +72,31 @@ mod tests {
         let grpc = ("content-type", "application/grpc");
         for (status, headers, expected) in [
             (200, vec![grpc], None),
-            (200, vec![grpc, ("grpc-status", "7"), (REASON_HEADER, "revoked")], None),
+            (
+                200,
+                vec![grpc, ("grpc-status", "7"), (REASON_HEADER, "revoked")],
+                None,
+            ),
             (200, vec![grpc, ("grpc-status", "7")], Some(403)),
             (200, vec![("content-type", "text/html")], Some(200)),
             (403, vec![], Some(403)),
             (502, vec![grpc], Some(502)),
         ] {
-            let pairs = headers
-                .iter()
-                .map(|&(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-            let found =
-                middlebox_status(StatusCode::from_u16(status).unwrap(), &pairs.collect::<HeaderMap>());
-            assert_eq!(found.map(|status| status.as_u16()), expected, "{status} {headers:?}");
+            let pairs = headers.iter().map(|&(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            });
+            let found = middlebox_status(
+                StatusCode::from_u16(status).unwrap(),
+                &pairs.collect::<HeaderMap>(),
+            );
+            assert_eq!(
+                found.map(|status| status.as_u16()),
+                expected,
+                "{status} {headers:?}"
+            );
         }
     }
 }

@@ -21,10 +21,18 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn read_rejection(response: Response<Incoming>) -> DialError {
     let (head, body) = response.into_parts();
     let body = read_body_text(body).await;
-    match head.headers.get(REASON_HEADER).and_then(|reason| reason.to_str().ok()) {
+    match head
+        .headers
+        .get(REASON_HEADER)
+        .and_then(|reason| reason.to_str().ok())
+    {
         Some(reason) => {
             let body = body.replace(char::is_control, " ");
-            DialError::Rejected { status: head.status.as_u16(), reason: reason.to_owned(), body }
+            DialError::Rejected {
+                status: head.status.as_u16(),
+                reason: reason.to_owned(),
+                body,
+            }
         }
         None => DialError::Middlebox(MiddleboxResponse::new(head.status, &body)),
     }
@@ -35,7 +43,9 @@ pub(super) async fn read_body_text(mut body: impl Body<Data = Bytes> + Unpin) ->
     let mut text = Vec::new();
     let read = async {
         while text.len() < MAX_BODY_SIZE {
-            let Some(Ok(frame)) = body.frame().await else { break };
+            let Some(Ok(frame)) = body.frame().await else {
+                break;
+            };
             text.extend_from_slice(&frame.into_data().unwrap_or_default());
         }
     };

@@ -37,7 +37,10 @@ impl TestCa {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let root = params.self_signed(&key).unwrap().der().clone();
-        Self { issuer: Issuer::new(params, key), root }
+        Self {
+            issuer: Issuer::new(params, key),
+            root,
+        }
     }
 
     fn issue(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertAndKey {
@@ -45,7 +48,10 @@ impl TestCa {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         change(&mut params);
         let cert = params.signed_by(&key, &self.issuer).unwrap();
-        CertAndKey { cert: cert.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()) }
+        CertAndKey {
+            cert: cert.der().clone(),
+            key: PrivatePkcs8KeyDer::from(key.serialize_der()),
+        }
     }
 
     fn roots(&self) -> Arc<RootCertStore> {
@@ -66,8 +72,9 @@ impl TestCa {
 
     fn server(&self, CertAndKey { cert, key }: CertAndKey) -> TlsAcceptor {
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone()).build().unwrap();
+        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone())
+            .build()
+            .unwrap();
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -85,7 +92,9 @@ async fn spawn_gateway(tls: TlsAcceptor, accepts_agents: bool) -> String {
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            let Ok(stream) = tls.accept(socket).await else { continue };
+            let Ok(stream) = tls.accept(socket).await else {
+                continue;
+            };
             let service = hyper::service::service_fn(move |mut request| async move {
                 if !accepts_agents {
                     let rejection = Response::builder()
@@ -96,9 +105,20 @@ async fn spawn_gateway(tls: TlsAcceptor, accepts_agents: bool) -> String {
                 }
                 let (response, upgrading) = upgrade(&mut request).unwrap();
                 tokio::spawn(async move {
-                    let upgraded =
-                        upgrading.into_stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
-                    assert_eq!(upgraded.stream.get_ref().1.peer_certificates().unwrap().len(), 1);
+                    let upgraded = upgrading
+                        .into_stream::<tokio_rustls::server::TlsStream<TcpStream>>()
+                        .await
+                        .unwrap();
+                    assert_eq!(
+                        upgraded
+                            .stream
+                            .get_ref()
+                            .1
+                            .peer_certificates()
+                            .unwrap()
+                            .len(),
+                        1
+                    );
                     let hello = Hello::new(1, 1, 0);
                     let (handle, driver) = run(
                         upgraded.stream,
@@ -119,7 +139,9 @@ async fn spawn_gateway(tls: TlsAcceptor, accepts_agents: bool) -> String {
             });
             let server = auto::Builder::new(hyper_util::rt::TokioExecutor::new());
             tokio::spawn(async move {
-                let _ = server.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
+                let _ = server
+                    .serve_connection_with_upgrades(TokioIo::new(stream), service)
+                    .await;
             });
         }
     });
@@ -131,9 +153,18 @@ fn default_params(_: &mut CertificateParams) {}
 #[tokio::test]
 async fn dialed_tunnel_passes_echo_check() {
     let authority = TestCa::new();
-    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
-    let dialed =
-        dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await.unwrap();
+    let url = spawn_gateway(
+        authority.server(authority.issue("localhost", default_params)),
+        true,
+    )
+    .await;
+    let dialed = dial(
+        &url,
+        authority.client(authority.issue("agent", default_params)),
+        &Direct,
+    )
+    .await
+    .unwrap();
     let (handle, driver) = run(
         dialed.stream,
         dialed.read_buf,
@@ -153,7 +184,10 @@ async fn dialed_tunnel_passes_echo_check() {
 }
 
 #[track_caller]
-fn assert_tls_failure(result: Result<DialedStream, DialError>, expected: impl Fn(&TlsFailure) -> bool) {
+fn assert_tls_failure(
+    result: Result<DialedStream, DialError>,
+    expected: impl Fn(&TlsFailure) -> bool,
+) {
     match result {
         Err(DialError::Tls { failure, .. }) if expected(&failure) => {}
         other => panic!("{other:?}"),
@@ -170,42 +204,69 @@ async fn tls_failures_are_classified() {
         params.not_before = rcgen::date_time_ymd(2090, 1, 1);
         params.not_after = rcgen::date_time_ymd(2091, 1, 1);
     };
-    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
+    let url = spawn_gateway(
+        authority.server(authority.issue("localhost", default_params)),
+        true,
+    )
+    .await;
     let untrusting_client = other.client(other.issue("agent", default_params));
     assert_tls_failure(dial(&url, untrusting_client, &Direct).await, |failure| {
         *failure == TlsFailure::UnknownIssuer
     });
 
     let url = spawn_gateway(authority.server(authority.issue("localhost", past)), true).await;
-    assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
-        matches!(failure, TlsFailure::Expired(_))
-    });
+    assert_tls_failure(
+        dial(&url, authority.client(good()), &Direct).await,
+        |failure| matches!(failure, TlsFailure::Expired(_)),
+    );
 
     let url = spawn_gateway(authority.server(authority.issue("localhost", future)), true).await;
-    assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
-        matches!(failure, TlsFailure::NotYetValid(_))
-    });
+    assert_tls_failure(
+        dial(&url, authority.client(good()), &Direct).await,
+        |failure| matches!(failure, TlsFailure::NotYetValid(_)),
+    );
 
-    let url =
-        spawn_gateway(authority.server(authority.issue("elsewhere.example", default_params)), true).await;
+    let url = spawn_gateway(
+        authority.server(authority.issue("elsewhere.example", default_params)),
+        true,
+    )
+    .await;
     assert_tls_failure(
         dial(&url, authority.client(good()), &Direct).await,
         |failure| matches!(failure, TlsFailure::WrongName { presented, .. } if presented == "elsewhere.example"),
     );
 
-    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
-    for identity in [other.issue("agent", default_params), authority.issue("agent", past)] {
+    let url = spawn_gateway(
+        authority.server(authority.issue("localhost", default_params)),
+        true,
+    )
+    .await;
+    for identity in [
+        other.issue("agent", default_params),
+        authority.issue("agent", past),
+    ] {
         let result = dial(&url, authority.client(identity), &Direct).await;
-        assert_tls_failure(result, |failure| matches!(failure, TlsFailure::ClientCertificateRejected(_)));
+        assert_tls_failure(result, |failure| {
+            matches!(failure, TlsFailure::ClientCertificateRejected(_))
+        });
     }
 }
 
 #[tokio::test]
 async fn rejection_includes_status_and_body() {
     let authority = TestCa::new();
-    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), false).await;
-    let error =
-        dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await.unwrap_err();
+    let url = spawn_gateway(
+        authority.server(authority.issue("localhost", default_params)),
+        false,
+    )
+    .await;
+    let error = dial(
+        &url,
+        authority.client(authority.issue("agent", default_params)),
+        &Direct,
+    )
+    .await
+    .unwrap_err();
     assert!(
         matches!(&error, DialError::Rejected { status: 403, reason, body } if reason == "revoked" && body == "agent is revoked"),
         "{error:?}"
@@ -220,11 +281,20 @@ async fn refused_unresolvable_and_invalid_urls_are_distinguished() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = closed.local_addr().unwrap().port();
-    let refused = dial(&format!("https://127.0.0.1:{port}"), tls(), &Direct).await.unwrap_err();
+    let refused = dial(&format!("https://127.0.0.1:{port}"), tls(), &Direct)
+        .await
+        .unwrap_err();
     assert!(matches!(refused, DialError::Refused { .. }), "{refused:?}");
-    let unknown = dial("https://gateway.invalid", tls(), &Direct).await.unwrap_err();
+    let unknown = dial("https://gateway.invalid", tls(), &Direct)
+        .await
+        .unwrap_err();
     assert!(matches!(unknown, DialError::Dns { .. }), "{unknown:?}");
-    for url in ["http://localhost", "localhost:443", "https://", "https://user@host"] {
+    for url in [
+        "http://localhost",
+        "localhost:443",
+        "https://",
+        "https://user@host",
+    ] {
         let bad = dial(url, tls(), &Direct).await.unwrap_err();
         assert!(matches!(bad, DialError::Url { .. }), "{url}: {bad:?}");
     }
@@ -235,29 +305,49 @@ async fn unresponsive_gateway_times_out() {
     let authority = TestCa::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let result = dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await;
-    assert!(matches!(result, Err(DialError::Timeout { .. })), "{result:?}");
+    let result = dial(
+        &url,
+        authority.client(authority.issue("agent", default_params)),
+        &Direct,
+    )
+    .await;
+    assert!(
+        matches!(result, Err(DialError::Timeout { .. })),
+        "{result:?}"
+    );
 }
 
 #[test]
 fn gateway_url_yields_host_port_and_tunnel_path() {
-    let parse =
-        |url| TunnelUrl::parse(url).map(|parsed| (parsed.host, parsed.port, parsed.authority, parsed.path));
+    let parse = |url| {
+        TunnelUrl::parse(url)
+            .map(|parsed| (parsed.host, parsed.port, parsed.authority, parsed.path))
+    };
     let is = |host: &str, port, authority: &str, path: &str| {
         (host.to_owned(), port, authority.to_owned(), path.to_owned())
     };
-    assert_eq!(parse("https://gw.example").unwrap(), is("gw.example", 443, "gw.example", "/tunnel"));
+    assert_eq!(
+        parse("https://gw.example").unwrap(),
+        is("gw.example", 443, "gw.example", "/tunnel")
+    );
     assert_eq!(
         parse("https://gw.example:8443/eu/").unwrap(),
         is("gw.example", 8443, "gw.example:8443", "/eu/tunnel")
     );
-    assert_eq!(parse("https://[::1]:9").unwrap(), is("::1", 9, "[::1]:9", "/tunnel"));
+    assert_eq!(
+        parse("https://[::1]:9").unwrap(),
+        is("::1", 9, "[::1]:9", "/tunnel")
+    );
 }
 
 #[tokio::test]
 async fn tunnel_is_dialed_through_a_proxy() {
     let authority = TestCa::new();
-    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
+    let url = spawn_gateway(
+        authority.server(authority.issue("localhost", default_params)),
+        true,
+    )
+    .await;
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap();
     tokio::spawn(async move {
@@ -273,6 +363,12 @@ async fn tunnel_is_dialed_through_a_proxy() {
         tokio::io::copy_bidirectional(&mut client, &mut server).await
     });
     let via = ViaProxy::new(format!("http://{address}").parse().unwrap(), Vec::new());
-    let dialed = dial(&url, authority.client(authority.issue("agent", default_params)), &via).await.unwrap();
+    let dialed = dial(
+        &url,
+        authority.client(authority.issue("agent", default_params)),
+        &via,
+    )
+    .await
+    .unwrap();
     assert_eq!(dialed.stream.socket().peer_addr().unwrap(), address);
 }

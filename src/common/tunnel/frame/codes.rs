@@ -191,7 +191,10 @@ impl CloseReason {
     /// Whether sessions may resume on another tunnel after a close for this reason. True if the peer process
     /// is probably still running, or if this release does not know the reason.
     pub const fn allows_resume(self) -> bool {
-        matches!(self, Self::ConnectionLost | Self::Fenced | Self::Recycled | Self::Other(_))
+        matches!(
+            self,
+            Self::ConnectionLost | Self::Fenced | Self::Recycled | Self::Other(_)
+        )
     }
 
     /// The reset reason for the sessions of a tunnel that closes for this reason.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::{
-    CloseReason, Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN, OpenRequest,
-    OpenResult, ResetReason, ResumeResult, SessionKind,
+    CloseReason, Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN,
+    OpenRequest, OpenResult, ResetReason, ResumeResult, SessionKind,
     codes::{FrameType, SKIPPABLE},
     field_reader::{Extensions, FieldReader},
 };
@@ -31,19 +31,38 @@ pub enum DecodeError {
     #[error("{frame} frame: reserved bytes must be 0, got {reserved:#06x}")]
     Reserved { frame: &'static str, reserved: u16 },
     #[error("{frame} frame: payload of {length} bytes exceeds the limit of {max}")]
-    Oversize { frame: &'static str, length: u32, max: u32 },
+    Oversize {
+        frame: &'static str,
+        length: u32,
+        max: u32,
+    },
     #[error("{frame} frame: session ID must not be 0")]
     SessionMissing { frame: &'static str },
     #[error("{frame} frame: session ID must be 0, got {session}")]
     SessionUnexpected { frame: &'static str, session: u64 },
     #[error("{frame} frame: field {field} is truncated")]
-    Truncated { frame: &'static str, field: &'static str },
+    Truncated {
+        frame: &'static str,
+        field: &'static str,
+    },
     #[error("{frame} frame: field {field} has unknown code {code}")]
-    UnknownCode { frame: &'static str, field: &'static str, code: u8 },
+    UnknownCode {
+        frame: &'static str,
+        field: &'static str,
+        code: u8,
+    },
     #[error("{frame} frame: field {field} is not valid UTF-8")]
-    Utf8 { frame: &'static str, field: &'static str },
+    Utf8 {
+        frame: &'static str,
+        field: &'static str,
+    },
     #[error("{frame} frame: field {field} is {length} bytes long, but the limit is {max}")]
-    TooLong { frame: &'static str, field: &'static str, length: usize, max: usize },
+    TooLong {
+        frame: &'static str,
+        field: &'static str,
+        length: usize,
+        max: usize,
+    },
 }
 
 /// An incremental frame decoder that accepts input in chunks of any size.
@@ -77,7 +96,10 @@ impl FrameDecoder {
 
     /// Supplies the next chunk. [`next_frame`](Self::next_frame) must have consumed the previous one.
     pub fn push(&mut self, chunk: Bytes) {
-        debug_assert!(self.chunk.is_empty(), "next_frame must return None before the next push");
+        debug_assert!(
+            self.chunk.is_empty(),
+            "next_frame must return None before the next push"
+        );
         self.chunk = chunk;
     }
 
@@ -90,7 +112,8 @@ impl FrameDecoder {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        self.decode_next().inspect_err(|error| self.failed = Some(error.clone()))
+        self.decode_next()
+            .inspect_err(|error| self.failed = Some(error.clone()))
     }
 
     fn decode_next(&mut self) -> Result<Option<Frame>, DecodeError> {
@@ -129,15 +152,22 @@ impl FrameDecoder {
                 continue;
             }
             let head = FrameHeader::parse(&self.partial)?;
-            let needed =
-                if head.kind == FrameType::Data { DATA_HEADER_LEN } else { HEADER_LEN + head.length };
+            let needed = if head.kind == FrameType::Data {
+                DATA_HEADER_LEN
+            } else {
+                HEADER_LEN + head.length
+            };
             if !self.buffer_up_to(needed) {
                 return Ok(None);
             }
             let mut payload = &self.partial[HEADER_LEN..];
             if head.kind == FrameType::Data {
                 let offset = payload.get_u64();
-                self.data = Some(PartialData { session: head.session, offset, remaining: head.length - 8 });
+                self.data = Some(PartialData {
+                    session: head.session,
+                    offset,
+                    remaining: head.length - 8,
+                });
                 self.partial.clear();
                 continue;
             }
@@ -150,7 +180,8 @@ impl FrameDecoder {
     /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out first.
     fn buffer_up_to(&mut self, len: usize) -> bool {
         let missing = len.saturating_sub(self.partial.len()).min(self.chunk.len());
-        self.partial.extend_from_slice(&self.chunk.split_to(missing));
+        self.partial
+            .extend_from_slice(&self.chunk.split_to(missing));
         self.partial.len() >= len
     }
 }
@@ -165,7 +196,11 @@ fn skippable_len(head: &[u8]) -> Result<Option<usize>, DecodeError> {
     let length = (&head[4..]).get_u32();
     let max = MAX_DATA_LEN as u32;
     if length > max {
-        return Err(DecodeError::Oversize { frame: "unknown", length, max });
+        return Err(DecodeError::Oversize {
+            frame: "unknown",
+            length,
+            max,
+        });
     }
     Ok(Some(length as usize))
 }
@@ -191,7 +226,11 @@ impl FrameHeader {
         if reserved != 0 {
             return Err(DecodeError::Reserved { frame, reserved });
         }
-        let max = if kind == FrameType::Data { MAX_DATA_LEN + 8 } else { MAX_CONTROL_PAYLOAD_LEN } as u32;
+        let max = if kind == FrameType::Data {
+            MAX_DATA_LEN + 8
+        } else {
+            MAX_CONTROL_PAYLOAD_LEN
+        } as u32;
         if length > max {
             return Err(DecodeError::Oversize { frame, length, max });
         }
@@ -202,9 +241,16 @@ impl FrameHeader {
         }
         if kind == FrameType::Data && length <= 8 {
             // Empty data frames would let a peer cause work without making progress.
-            return Err(DecodeError::Truncated { frame, field: "bytes" });
+            return Err(DecodeError::Truncated {
+                frame,
+                field: "bytes",
+            });
         }
-        Ok(Self { kind, length: length as usize, session })
+        Ok(Self {
+            kind,
+            length: length as usize,
+            session,
+        })
     }
 }
 
@@ -238,7 +284,11 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             let span = f.read_array("span")?;
             let name = f.read_short_string("name", MAX_NAME_LEN)?;
             let caller = f.read_short_string("caller", MAX_CALLER_ADDRESS_LEN)?;
-            let Extensions { caller_name, preface, public_id } = f.read_extensions()?;
+            let Extensions {
+                caller_name,
+                preface,
+                public_id,
+            } = f.read_extensions()?;
             let request = OpenRequest {
                 kind,
                 name,
@@ -266,35 +316,61 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             offset: f.u64("offset")?,
             bytes: Bytes::copy_from_slice(f.take_remaining()),
         },
-        FrameType::Credit => {
-            Frame::Credit { session, consumed: f.u64("consumed")?, window: f.u32("window")? }
-        }
-        FrameType::Fin => Frame::Fin { session, offset: f.u64("offset")? },
+        FrameType::Credit => Frame::Credit {
+            session,
+            consumed: f.u64("consumed")?,
+            window: f.u32("window")?,
+        },
+        FrameType::Fin => Frame::Fin {
+            session,
+            offset: f.u64("offset")?,
+        },
         FrameType::Reset => Frame::Reset {
             session,
             reason: f.read_code("reason", ResetReason::from_code)?,
             detail: f.read_detail()?,
         },
-        FrameType::Ping => Frame::Ping { nonce: f.u64("nonce")? },
-        FrameType::Pong => Frame::Pong { nonce: f.u64("nonce")?, clock_us: f.u64("clock").ok() },
-        FrameType::Drain => Frame::Drain { deadline_ms: f.u32("deadline")?, detail: f.read_detail()? },
-        FrameType::Close => {
-            Frame::Close { reason: f.read_code("reason", CloseReason::from_code)?, detail: f.read_detail()? }
-        }
-        FrameType::Resume => Frame::Resume { session, point: f.read_resume_point()? },
+        FrameType::Ping => Frame::Ping {
+            nonce: f.u64("nonce")?,
+        },
+        FrameType::Pong => Frame::Pong {
+            nonce: f.u64("nonce")?,
+            clock_us: f.u64("clock").ok(),
+        },
+        FrameType::Drain => Frame::Drain {
+            deadline_ms: f.u32("deadline")?,
+            detail: f.read_detail()?,
+        },
+        FrameType::Close => Frame::Close {
+            reason: f.read_code("reason", CloseReason::from_code)?,
+            detail: f.read_detail()?,
+        },
+        FrameType::Resume => Frame::Resume {
+            session,
+            point: f.read_resume_point()?,
+        },
         FrameType::ResumeAck => Frame::ResumeAck {
             session,
             result: f.read_code("result", ResumeResult::from_code)?,
             point: f.read_resume_point()?,
             preface: f.read_extensions()?.preface,
         },
-        FrameType::Abandon => Frame::Abandon { connection_seq: f.u64("connection_seq")? },
-        FrameType::ResumeDone => Frame::ResumeDone { connection_seq: f.u64("connection_seq")? },
-        FrameType::BulkDemand => {
-            Frame::BulkDemand { connections: u16::from_be_bytes(f.read_array("connections")?) }
-        }
-        FrameType::BulkAck => Frame::BulkAck { received: f.u64("received")? },
-        FrameType::Retire => Frame::Retire { session, detail: f.read_detail()? },
+        FrameType::Abandon => Frame::Abandon {
+            connection_seq: f.u64("connection_seq")?,
+        },
+        FrameType::ResumeDone => Frame::ResumeDone {
+            connection_seq: f.u64("connection_seq")?,
+        },
+        FrameType::BulkDemand => Frame::BulkDemand {
+            connections: u16::from_be_bytes(f.read_array("connections")?),
+        },
+        FrameType::BulkAck => Frame::BulkAck {
+            received: f.u64("received")?,
+        },
+        FrameType::Retire => Frame::Retire {
+            session,
+            detail: f.read_detail()?,
+        },
         FrameType::Handover => Frame::Handover,
     })
 }

@@ -27,7 +27,13 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             }
         }
         Frame::Open { request, .. } => put_open(out, request),
-        Frame::OpenAck { result, window, detail, preface, .. } => {
+        Frame::OpenAck {
+            result,
+            window,
+            detail,
+            preface,
+            ..
+        } => {
             out.put_u8(result.code());
             out.put_u32(*window);
             put_detail(out, detail);
@@ -37,7 +43,9 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             out.put_u64(*offset);
             out.put_slice(bytes);
         }
-        Frame::Credit { consumed, window, .. } => {
+        Frame::Credit {
+            consumed, window, ..
+        } => {
             out.put_u64(*consumed);
             out.put_u32(*window);
         }
@@ -53,7 +61,10 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
                 out.put_u64(*clock_us);
             }
         }
-        Frame::Drain { deadline_ms, detail } => {
+        Frame::Drain {
+            deadline_ms,
+            detail,
+        } => {
             out.put_u32(*deadline_ms);
             put_detail(out, detail);
         }
@@ -62,7 +73,12 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             put_detail(out, detail);
         }
         Frame::Resume { point, .. } => put_resume_point(out, point),
-        Frame::ResumeAck { result, point, preface, .. } => {
+        Frame::ResumeAck {
+            result,
+            point,
+            preface,
+            ..
+        } => {
             out.put_u8(result.code());
             put_resume_point(out, point);
             put_preface(out, *preface);
@@ -112,7 +128,10 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
     out.put_u64(request.min_revision);
     out.put_slice(&request.trace);
     out.put_slice(&request.span);
-    for (text, max) in [(&request.name, MAX_NAME_LEN), (&request.caller, MAX_CALLER_ADDRESS_LEN)] {
+    for (text, max) in [
+        (&request.name, MAX_NAME_LEN),
+        (&request.caller, MAX_CALLER_ADDRESS_LEN),
+    ] {
         let text = truncate_utf8(text, max);
         out.put_u8(text.len() as u8);
         out.put_slice(text.as_bytes());

@@ -3,8 +3,8 @@
 use bytes::Buf;
 
 use super::{
-    DecodeError, Hello, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_PREFACE_LEN, MAX_PUBLIC_ID_LEN, ResumePoint,
-    extension_type_codes,
+    DecodeError, Hello, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_PREFACE_LEN, MAX_PUBLIC_ID_LEN,
+    ResumePoint, extension_type_codes,
 };
 
 /// Reads the fields of one payload in order. Its errors name the frame and the field.
@@ -23,7 +23,10 @@ pub(super) struct Extensions {
 
 impl<'a> FieldReader<'a> {
     pub(super) fn new(frame: &'static str, payload: &'a [u8]) -> Self {
-        Self { frame, rest: payload }
+        Self {
+            frame,
+            rest: payload,
+        }
     }
 
     pub(super) fn take_remaining(&mut self) -> &'a [u8] {
@@ -54,7 +57,11 @@ impl<'a> FieldReader<'a> {
             slot: self.u16("slot")?,
             window: self.u32("window")?,
             max_frame: self.u32("max_frame")?,
-            generation: if self.rest.is_empty() { 0 } else { self.u32("generation")? },
+            generation: if self.rest.is_empty() {
+                0
+            } else {
+                self.u32("generation")?
+            },
             ..hello
         })
     }
@@ -66,14 +73,20 @@ impl<'a> FieldReader<'a> {
         while let Some((number, value)) = self.next_extension() {
             match number {
                 extension_type_codes::CALLER_NAME => {
-                    extensions.caller_name = self.decode_string(value, "caller_name", MAX_CALLER_NAME_LEN)?;
+                    extensions.caller_name =
+                        self.decode_string(value, "caller_name", MAX_CALLER_NAME_LEN)?;
                 }
                 extension_type_codes::PREFACE => {
                     extensions.preface = Self::new(self.frame, value).u16("preface")?;
-                    self.check_length("preface", extensions.preface.into(), MAX_PREFACE_LEN.into())?;
+                    self.check_length(
+                        "preface",
+                        extensions.preface.into(),
+                        MAX_PREFACE_LEN.into(),
+                    )?;
                 }
                 extension_type_codes::PUBLIC_ID => {
-                    extensions.public_id = self.decode_string(value, "public_id", MAX_PUBLIC_ID_LEN)?;
+                    extensions.public_id =
+                        self.decode_string(value, "public_id", MAX_PUBLIC_ID_LEN)?;
                 }
                 _ => {}
             }
@@ -90,13 +103,19 @@ impl<'a> FieldReader<'a> {
 
     fn read_bytes(&mut self, field: &'static str, len: usize) -> Result<&'a [u8], DecodeError> {
         let Some((bytes, rest)) = self.rest.split_at_checked(len) else {
-            return Err(DecodeError::Truncated { frame: self.frame, field });
+            return Err(DecodeError::Truncated {
+                frame: self.frame,
+                field,
+            });
         };
         self.rest = rest;
         Ok(bytes)
     }
 
-    pub(super) fn read_array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
+    pub(super) fn read_array<const N: usize>(
+        &mut self,
+        field: &'static str,
+    ) -> Result<[u8; N], DecodeError> {
         let mut out = [0; N];
         out.copy_from_slice(self.read_bytes(field, N)?);
         Ok(out)
@@ -124,7 +143,11 @@ impl<'a> FieldReader<'a> {
         from: fn(u8) -> Option<T>,
     ) -> Result<T, DecodeError> {
         let code = self.u8(field)?;
-        from(code).ok_or(DecodeError::UnknownCode { frame: self.frame, field, code })
+        from(code).ok_or(DecodeError::UnknownCode {
+            frame: self.frame,
+            field,
+            code,
+        })
     }
 
     pub(super) fn read_resume_point(&mut self) -> Result<ResumePoint, DecodeError> {
@@ -150,23 +173,46 @@ impl<'a> FieldReader<'a> {
         self.read_string("detail", length, MAX_DETAIL_LEN)
     }
 
-    fn read_string(&mut self, field: &'static str, length: usize, max: usize) -> Result<String, DecodeError> {
+    fn read_string(
+        &mut self,
+        field: &'static str,
+        length: usize,
+        max: usize,
+    ) -> Result<String, DecodeError> {
         self.check_length(field, length, max)?;
         let bytes = self.read_bytes(field, length)?;
         self.decode_string(bytes, field, max)
     }
 
-    fn decode_string(&self, bytes: &[u8], field: &'static str, max: usize) -> Result<String, DecodeError> {
+    fn decode_string(
+        &self,
+        bytes: &[u8],
+        field: &'static str,
+        max: usize,
+    ) -> Result<String, DecodeError> {
         self.check_length(field, bytes.len(), max)?;
         match std::str::from_utf8(bytes) {
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => Err(DecodeError::Utf8 { frame: self.frame, field }),
+            Err(_) => Err(DecodeError::Utf8 {
+                frame: self.frame,
+                field,
+            }),
         }
     }
 
-    fn check_length(&self, field: &'static str, length: usize, max: usize) -> Result<(), DecodeError> {
+    fn check_length(
+        &self,
+        field: &'static str,
+        length: usize,
+        max: usize,
+    ) -> Result<(), DecodeError> {
         if length > max {
-            return Err(DecodeError::TooLong { frame: self.frame, field, length, max });
+            return Err(DecodeError::TooLong {
+                frame: self.frame,
+                field,
+                length,
+                max,
+            });
         }
         Ok(())
     }

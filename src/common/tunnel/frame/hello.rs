@@ -70,12 +70,18 @@ impl Hello {
 
     /// Like [`Self::new`], for a process that hot restarts may replace.
     pub fn for_generation(generation: Generation, connection_seq: u64, slot: u16) -> Self {
-        Self { generation: generation.number, ..Self::new(generation.boot_id, connection_seq, slot) }
+        Self {
+            generation: generation.number,
+            ..Self::new(generation.boot_id, connection_seq, slot)
+        }
     }
 
     /// Identifies the sending process among those of its agent or gateway.
     pub const fn process(&self) -> Generation {
-        Generation { boot_id: self.boot_id, number: self.generation }
+        Generation {
+            boot_id: self.boot_id,
+            number: self.generation,
+        }
     }
 
     /// Whether the sender's version range includes this release's version.
@@ -92,8 +98,14 @@ impl Hello {
                 "one gateway supports protocol {ours} and the other supports {theirs}; upgrade the older one"
             );
         }
-        let older = if gateway.version_max < agent.version_min { "gateway" } else { "agent" };
-        format!("the gateway supports protocol {ours} and the agent supports {theirs}; upgrade the {older}")
+        let older = if gateway.version_max < agent.version_min {
+            "gateway"
+        } else {
+            "agent"
+        };
+        format!(
+            "the gateway supports protocol {ours} and the agent supports {theirs}; upgrade the {older}"
+        )
     }
 }
 

@@ -11,7 +11,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    BundleEvent, Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel, queue_delay::QueueDelayMeter,
+    BundleEvent, Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel,
+    queue_delay::QueueDelayMeter,
 };
 use crate::{
     congestion_control::SenderPath,
@@ -101,9 +102,20 @@ impl BulkSenders {
             }
         } else if self.senders.len() < MAX_TRACKED_SENDERS || self.senders.contains_key(&id) {
             let unacknowledged = entry.session.unacknowledged();
-            self.senders.insert(id, SenderState { unacknowledged, is_active: true });
+            self.senders.insert(
+                id,
+                SenderState {
+                    unacknowledged,
+                    is_active: true,
+                },
+            );
             self.is_loaded = self.is_loaded
-                || self.senders.values().map(|sender| sender.unacknowledged).sum::<u64>() >= LOAD_THRESHOLD;
+                || self
+                    .senders
+                    .values()
+                    .map(|sender| sender.unacknowledged)
+                    .sum::<u64>()
+                    >= LOAD_THRESHOLD;
         }
         self.count() > before
     }
@@ -114,13 +126,21 @@ impl BulkSenders {
 
     /// The number of bulk senders, or 0 if they send too little to need a bulk connection.
     pub(super) fn count(&self) -> usize {
-        if self.is_loaded { self.senders.len() } else { 0 }
+        if self.is_loaded {
+            self.senders.len()
+        } else {
+            0
+        }
     }
 
     /// The oldest bulk sender, unless the tunnel's socket is known to bound the data that waits on the path.
     pub(super) fn first_behind_proxy(&self) -> Option<u64> {
         let is_direct = self.base_rtt.is_some_and(|rtt| self.path.is_direct(rtt));
-        self.senders.keys().next().copied().filter(|_| self.is_loaded && !is_direct)
+        self.senders
+            .keys()
+            .next()
+            .copied()
+            .filter(|_| self.is_loaded && !is_direct)
     }
 
     pub(super) fn has_connections(&self) -> bool {
@@ -179,9 +199,10 @@ impl BulkLink {
                 Ok(true)
             }
             Frame::BulkAck { .. } => Ok(true),
-            Frame::Ping { .. } | Frame::Pong { .. } | Frame::Close { .. } | Frame::BulkDemand { .. } => {
-                Ok(false)
-            }
+            Frame::Ping { .. }
+            | Frame::Pong { .. }
+            | Frame::Close { .. }
+            | Frame::BulkDemand { .. } => Ok(false),
             _ => Err(ProtocolError::ConnectionKind(frame.name())),
         }
     }
@@ -237,13 +258,18 @@ impl Tunnel {
 
     /// Whether both sides support bulk connections.
     pub fn supports_bulk(&self) -> bool {
-        self.peer.is_some_and(|peer| peer.features & self.hello.features & Hello::BULK_SUPPORT != 0)
+        self.peer
+            .is_some_and(|peer| peer.features & self.hello.features & Hello::BULK_SUPPORT != 0)
     }
 
     /// The hello for a bulk connection to this tunnel's peer.
     pub fn bulk_hello(&self) -> Hello {
         let features = self.hello.features | Hello::BULK_CONNECTION;
-        Hello { features, connection_seq: self.connection_seq(), ..self.hello }
+        Hello {
+            features,
+            connection_seq: self.connection_seq(),
+            ..self.hello
+        }
     }
 
     /// Records how this side's TCP connection sends, which determines how many bulk connections it needs.
@@ -264,7 +290,10 @@ impl Tunnel {
     }
 
     pub(super) fn measure_queue_delay(&mut self, peer_clock_us: u64, rtt: Duration, now: Instant) {
-        let delay = self.bulk_senders.queue_delay.measure(peer_clock_us, rtt, now);
+        let delay = self
+            .bulk_senders
+            .queue_delay
+            .measure(peer_clock_us, rtt, now);
         if self.bulk_senders.is_probing {
             self.bundle_events.push(BundleEvent::QueueDelay { delay });
             self.keepalive.request_ping();
@@ -275,7 +304,10 @@ impl Tunnel {
         if std::mem::replace(&mut self.bulk_senders.offload, offload) == offload {
             return;
         }
-        for id in std::mem::take(&mut self.bulk_senders.waiting).into_iter().chain(self.lanes.take_bulk()) {
+        for id in std::mem::take(&mut self.bulk_senders.waiting)
+            .into_iter()
+            .chain(self.lanes.take_bulk())
+        {
             if let Some(entry) = self.sessions.get_mut(&id) {
                 entry.lane = Lane::None;
                 self.schedule_send(id, Lane::Bulk);
@@ -285,13 +317,18 @@ impl Tunnel {
 
     /// Forgets the bulk senders that have been idle since the last call.
     pub(super) fn expire_bulk_senders(&mut self) {
-        let BulkSenders { senders, is_loaded, .. } = &mut self.bulk_senders;
+        let BulkSenders {
+            senders, is_loaded, ..
+        } = &mut self.bulk_senders;
         if !*is_loaded {
             return;
         }
         senders.retain(|id, sender| {
             std::mem::take(&mut sender.is_active)
-                || self.sessions.get(id).is_some_and(|entry| entry.session.sendable_len() > 0)
+                || self
+                    .sessions
+                    .get(id)
+                    .is_some_and(|entry| entry.session.sendable_len() > 0)
         });
         *is_loaded = !senders.is_empty();
     }
@@ -299,14 +336,21 @@ impl Tunnel {
     /// Takes up to `max` bytes from the session whose turn it is on a bulk connection.
     pub(super) fn next_segment(&mut self, max: usize) -> Option<Segment> {
         while let Some(session) = self.bulk_senders.waiting.pop_front() {
-            let Some(entry) = self.sessions.get_mut(&session) else { continue };
+            let Some(entry) = self.sessions.get_mut(&session) else {
+                continue;
+            };
             entry.lane = Lane::None;
             let mut chunks = Vec::new();
             let (offset, len) = entry.session.next_data(max, &mut chunks);
             self.schedule_send(session, Lane::Bulk);
             self.wake_writer(session);
             if len > 0 {
-                return Some(Segment { session, offset, len, chunks });
+                return Some(Segment {
+                    session,
+                    offset,
+                    len,
+                    chunks,
+                });
             }
         }
         None
@@ -337,7 +381,10 @@ impl Tunnel {
     /// Passes data from bulk connections to the reader. Until the session is open, the data stays buffered,
     /// because it may have overtaken the `OpenAck` or `ResumeAck`.
     pub(super) fn reassemble(&mut self, id: u64) {
-        let entry = self.sessions.get_mut(&id).filter(|entry| entry.phase == SessionPhase::Open);
+        let entry = self
+            .sessions
+            .get_mut(&id)
+            .filter(|entry| entry.phase == SessionPhase::Open);
         if entry.is_some_and(|entry| entry.session.reassemble()) {
             self.wake_reader(id);
         }
@@ -353,14 +400,21 @@ mod tests {
         let start = Instant::now();
         let rtt = Duration::from_millis(160);
         let mut link = BulkLink::default();
-        let data = Frame::Data { session: 1, offset: 0, bytes: Bytes::from_static(b"data") };
+        let data = Frame::Data {
+            session: 1,
+            offset: 0,
+            bytes: Bytes::from_static(b"data"),
+        };
         for expected in [Some(4), None, None] {
             link.handle_frame(&data).unwrap();
             link.handle_timeout(start);
             assert_eq!(link.poll_ack(Some(rtt), start), expected);
         }
         let deadline = link.poll_timeout().unwrap();
-        assert_eq!((deadline - start, link.has_transmit()), (Duration::from_millis(10), false));
+        assert_eq!(
+            (deadline - start, link.has_transmit()),
+            (Duration::from_millis(10), false)
+        );
         link.handle_timeout(deadline);
         assert_eq!(link.poll_ack(Some(rtt), deadline), Some(12));
     }

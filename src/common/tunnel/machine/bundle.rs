@@ -25,7 +25,8 @@ use bytes::Bytes;
 use warren_core::message_formatting::display_duration;
 
 use super::{
-    Config, Liveness, ProtocolError, SessionIdHasher, SessionSendError, Tunnel, TunnelEvent, TunnelRole,
+    Config, Liveness, ProtocolError, SessionIdHasher, SessionSendError, Tunnel, TunnelEvent,
+    TunnelRole,
 };
 use crate::{
     frame::{CloseReason, Frame, ResetReason},
@@ -112,7 +113,9 @@ impl Bundle {
         let is_abandoned = self.abandoned.is_abandoned_by_peer(tunnel.connection_seq());
         self.tunnels.insert(key, tunnel);
         if is_abandoned {
-            self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER));
+            self.with_tunnel(key, now, |tunnel| {
+                tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER)
+            });
             self.modified.push(key);
         } else {
             self.abandon_suspect_tunnels(now);
@@ -129,7 +132,10 @@ impl Bundle {
 
     /// All tunnels, oldest first, including ended ones that are not removed yet. Excludes bulk connections.
     pub fn tunnels(&self) -> impl Iterator<Item = (TunnelKey, &Tunnel)> {
-        self.tunnels.iter().filter(|(_, tunnel)| !tunnel.is_bulk()).map(|(key, tunnel)| (*key, tunnel))
+        self.tunnels
+            .iter()
+            .filter(|(_, tunnel)| !tunnel.is_bulk())
+            .map(|(key, tunnel)| (*key, tunnel))
     }
 
     /// Runs `operation` on one tunnel, then handles its effects on the others. Returns `None` for an unknown
@@ -154,14 +160,25 @@ impl Bundle {
     /// # Errors
     ///
     /// Fails if the frame violates the protocol. That tunnel has then already ended.
-    pub fn handle_frame(&mut self, key: TunnelKey, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
+    pub fn handle_frame(
+        &mut self,
+        key: TunnelKey,
+        frame: Frame,
+        now: Instant,
+    ) -> Result<(), ProtocolError> {
         if self.is_bulk_connection(key) {
             let result = self.handle_bulk_frame(key, frame, now);
             self.distribute_segments(Some(now));
             return result;
         }
-        let opened = if let Frame::Open { session, .. } = frame { Some(session) } else { None };
-        if let Some(session) = opened.filter(|id| self.role == TunnelRole::Agent && self.has_session(*id)) {
+        let opened = if let Frame::Open { session, .. } = frame {
+            Some(session)
+        } else {
+            None
+        };
+        if let Some(session) =
+            opened.filter(|id| self.role == TunnelRole::Agent && self.has_session(*id))
+        {
             let error = ProtocolError::SessionReused { session };
             if self.tunnels.get(&key).is_none_or(Tunnel::is_ended) {
                 return Ok(());
@@ -169,10 +186,14 @@ impl Bundle {
             self.with_tunnel(key, now, |tunnel| tunnel.close_with_protocol_error(&error));
             return Err(error);
         }
-        let result = self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame, now)).unwrap_or(Ok(()));
-        if let Some(id) =
-            opened.filter(|id| self.tunnels.get(&key).is_some_and(|tunnel| tunnel.has_session(*id)))
-        {
+        let result = self
+            .with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame, now))
+            .unwrap_or(Ok(()));
+        if let Some(id) = opened.filter(|id| {
+            self.tunnels
+                .get(&key)
+                .is_some_and(|tunnel| tunnel.has_session(*id))
+        }) {
             self.offered.insert(id);
             self.session_tunnels.insert(id, key);
         }
@@ -187,10 +208,18 @@ impl Bundle {
     /// Handles the timeouts of one tunnel.
     pub fn handle_timeout(&mut self, key: TunnelKey, now: Instant) {
         self.with_tunnel(key, now, |tunnel| tunnel.handle_timeout(now));
-        if self.bulk.as_ref().is_some_and(|pool| pool.next_update() <= now) {
+        if self
+            .bulk
+            .as_ref()
+            .is_some_and(|pool| pool.next_update() <= now)
+        {
             self.update_bulk(now);
         }
-        if self.tunnels.get(&key).is_some_and(|tunnel| tunnel.liveness() == Liveness::Suspect) {
+        if self
+            .tunnels
+            .get(&key)
+            .is_some_and(|tunnel| tunnel.liveness() == Liveness::Suspect)
+        {
             self.abandon_suspect_tunnels(now);
         }
     }
@@ -227,7 +256,8 @@ impl Bundle {
         max_bytes: usize,
         out: &mut Vec<Bytes>,
     ) -> usize {
-        self.with_tunnel(key, now, |tunnel| tunnel.poll_transmit(now, max_bytes, out)).unwrap_or(0)
+        self.with_tunnel(key, now, |tunnel| tunnel.poll_transmit(now, max_bytes, out))
+            .unwrap_or(0)
     }
 
     /// Returns the oldest pending event of the sessions that are waiting for a tunnel.
@@ -248,12 +278,22 @@ impl Bundle {
     /// Fails each session that is waiting for a tunnel and whose resume timeout or open deadline has passed.
     pub fn expire_parked(&mut self, now: Instant) {
         while let Some((id, parked)) = self.parked.pop_expired(now) {
-            let opening = parked.entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
+            let opening = parked
+                .entry
+                .phase
+                .open_deadline()
+                .is_some_and(|deadline| deadline <= now);
             let detail = if opening {
                 "timed out opening the session while waiting for the tunnel to reconnect".to_owned()
             } else {
-                let timeout = parked.entry.resume_timeout.unwrap_or(self.config.resume_timeout);
-                format!("the tunnel did not reconnect within {}", display_duration(timeout))
+                let timeout = parked
+                    .entry
+                    .resume_timeout
+                    .unwrap_or(self.config.resume_timeout);
+                format!(
+                    "the tunnel did not reconnect within {}",
+                    display_duration(timeout)
+                )
             };
             self.drop_parked_session(id, parked, ResetReason::TunnelLost, &detail, now);
         }
@@ -261,7 +301,11 @@ impl Bundle {
 
     /// Calls [`Tunnel::announce_handover`] on every tunnel.
     pub fn announce_handover(&mut self) {
-        for (key, tunnel) in self.tunnels.iter_mut().filter(|(_, tunnel)| !tunnel.is_bulk()) {
+        for (key, tunnel) in self
+            .tunnels
+            .iter_mut()
+            .filter(|(_, tunnel)| !tunnel.is_bulk())
+        {
             tunnel.announce_handover();
             self.modified.push(*key);
         }
@@ -315,14 +359,24 @@ impl Bundle {
     /// up behind them, and leave in one burst when the window opens.
     pub(crate) fn paced_send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
         let capacity = self.send_capacity(id)?;
-        let is_window_full = self.buffers_mut(id).is_some_and(|one| one.queued_len() > one.sendable_len());
+        let is_window_full = self
+            .buffers_mut(id)
+            .is_some_and(|one| one.queued_len() > one.sendable_len());
         // `has_backlog` also asks for a `Writable` event.
-        Ok(if is_window_full && self.has_backlog(id) { 0 } else { capacity })
+        Ok(if is_window_full && self.has_backlog(id) {
+            0
+        } else {
+            capacity
+        })
     }
 
     /// Returns the buffers of a session, whether it is on a tunnel or waiting for one.
     pub(crate) fn buffers_mut(&mut self, id: u64) -> Option<&mut SessionBuffers> {
-        let entry = match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+        let entry = match self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get_mut(key))
+        {
             Some(tunnel) => tunnel.session_mut(id),
             None => self.parked.get_mut(id),
         };

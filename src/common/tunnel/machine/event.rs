@@ -16,7 +16,11 @@ pub enum TunnelEvent {
     /// Agent: the gateway has requested a session. Respond with `accept` or `reject`.
     Incoming { session: u64, request: OpenRequest },
     /// Gateway: an open has completed. Any result other than `Ok` ends the session.
-    Opened { session: u64, result: OpenResult, detail: String },
+    Opened {
+        session: u64,
+        result: OpenResult,
+        detail: String,
+    },
     /// A session on which `recv` would have blocked now has data or has reached EOF.
     Readable { session: u64 },
     /// A session whose send queue was full, or had a backlog, has space again.
@@ -24,7 +28,12 @@ pub enum TunnelEvent {
     /// Gateway: the session has resumed on this tunnel.
     Resumed { session: u64 },
     /// The session was reset.
-    Reset { session: u64, reason: ResetReason, detail: String, by_peer: bool },
+    Reset {
+        session: u64,
+        reason: ResetReason,
+        detail: String,
+        by_peer: bool,
+    },
     /// The peer has asked to close the session between two transactions.
     RetirementRequested { session: u64, detail: String },
     /// The peer has been silent for [`Config::suspect_timeout`](super::Config::suspect_timeout).
@@ -40,7 +49,11 @@ pub enum TunnelEvent {
     /// The local drain has completed. `reset_count` sessions were still open at its deadline.
     Drained { reset_count: usize },
     /// The tunnel has ended.
-    Closed { reason: CloseReason, detail: String, by_peer: bool },
+    Closed {
+        reason: CloseReason,
+        detail: String,
+        by_peer: bool,
+    },
 }
 
 /// A protocol violation by the peer. It closes the tunnel.
@@ -55,7 +68,11 @@ pub enum ProtocolError {
     #[error("duplicate hello frame")]
     SecondHello,
     #[error("hello frame: {field} must be at least {min}, got {value}")]
-    Hello { field: &'static str, value: u32, min: u32 },
+    Hello {
+        field: &'static str,
+        value: u32,
+        min: u32,
+    },
     #[error("{0} frame sent in the wrong direction")]
     Direction(&'static str),
     #[error("session {session}: ID was reused or is out of order")]
@@ -69,7 +86,10 @@ pub enum ProtocolError {
     #[error("session {session}: cannot resume on the tunnel that the session is already using")]
     ResumedInPlace { session: u64 },
     #[error("protocol violation in session {session}")]
-    Session { session: u64, source: SessionViolation },
+    Session {
+        session: u64,
+        source: SessionViolation,
+    },
     #[error("reset flood: {count} pending sessions were reset within {}", warren_core::message_formatting::display_duration(*window))]
     ResetFlood { count: u32, window: Duration },
     #[error("{0} frame sent on the wrong kind of connection")]

@@ -40,7 +40,14 @@ struct SentPing {
 
 impl Default for InFlightLimit {
     fn default() -> Self {
-        Self { sent: 0, pinged: 0, confirmed: 0, limit: MIN_LIMIT, pings: VecDeque::new(), is_enabled: false }
+        Self {
+            sent: 0,
+            pinged: 0,
+            confirmed: 0,
+            limit: MIN_LIMIT,
+            pings: VecDeque::new(),
+            is_enabled: false,
+        }
     }
 }
 
@@ -70,7 +77,11 @@ impl InFlightLimit {
             if self.pings.len() == MAX_OUTSTANDING_PINGS {
                 self.pings.pop_front();
             }
-            self.pings.push_back(SentPing { nonce, sent: self.sent, in_flight: self.sent - self.confirmed });
+            self.pings.push_back(SentPing {
+                nonce,
+                sent: self.sent,
+                in_flight: self.sent - self.confirmed,
+            });
         }
     }
 
@@ -85,7 +96,11 @@ impl InFlightLimit {
         let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
         let measured = (delivered as f64 * horizon.div_duration_f64(rtt.max(MIN_WAN_RTT))) as u64;
         // Without a queue, the sender may just have had little to send, so the old limit only fades.
-        let remembered = if rtt <= horizon { self.limit - self.limit / 8 } else { 0 };
+        let remembered = if rtt <= horizon {
+            self.limit - self.limit / 8
+        } else {
+            0
+        };
         self.limit = measured.max(remembered).max(MIN_LIMIT);
     }
 }
@@ -108,9 +123,21 @@ mod tests {
     fn limit_follows_the_delivery_rate() {
         let mut limit = InFlightLimit::default();
         assert_eq!(exchange(&mut limit, 0, RTT), 32 * 1024);
-        assert_eq!(exchange(&mut limit, 20_000, RTT), 80_000, "four round trips fit the horizon");
-        assert_eq!(exchange(&mut limit, 100, RTT), 70_000, "an idle sender's limit fades");
-        assert_eq!(exchange(&mut limit, 70_000, RTT * 8), 35_000, "a queue lowers it at once");
+        assert_eq!(
+            exchange(&mut limit, 20_000, RTT),
+            80_000,
+            "four round trips fit the horizon"
+        );
+        assert_eq!(
+            exchange(&mut limit, 100, RTT),
+            70_000,
+            "an idle sender's limit fades"
+        );
+        assert_eq!(
+            exchange(&mut limit, 70_000, RTT * 8),
+            35_000,
+            "a queue lowers it at once"
+        );
         assert_eq!(exchange(&mut limit, 35_000, RTT * 40), 32 * 1024);
     }
 

@@ -68,7 +68,8 @@ impl Keepalive {
     /// Records a frame from the peer. Returns whether the peer was suspect.
     pub(super) fn handle_frame_received(&mut self, now: Instant) -> bool {
         self.last_received = now;
-        let was_suspect = std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect;
+        let was_suspect =
+            std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect;
         if was_suspect {
             self.recovered_at = Some(now);
         }
@@ -77,20 +78,23 @@ impl Keepalive {
 
     /// Whether the latest frame may belong to the backlog that built up while the peer was silent.
     pub(super) fn is_receiving_backlog(&self) -> bool {
-        self.recovered_at.is_some_and(|at| self.last_received < at + self.ping_interval)
+        self.recovered_at
+            .is_some_and(|at| self.last_received < at + self.ping_interval)
     }
 
     /// Returns the RTT sample, or `None` if the nonce matches no outstanding ping.
     pub(super) fn handle_pong(&mut self, nonce: u64, now: Instant) -> Option<Duration> {
-        let index = self.outstanding.iter().position(|(sent, _)| *sent == nonce)?;
+        let index = self
+            .outstanding
+            .iter()
+            .position(|(sent, _)| *sent == nonce)?;
         let (_, at) = self.outstanding.remove(index)?;
         self.outstanding.drain(..index);
         let rtt = now.saturating_duration_since(at);
         self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + rtt) / 8));
-        if self
-            .min_rtt
-            .is_none_or(|(min, at)| rtt <= min || now.saturating_duration_since(at) > MIN_RTT_WINDOW)
-        {
+        if self.min_rtt.is_none_or(|(min, at)| {
+            rtt <= min || now.saturating_duration_since(at) > MIN_RTT_WINDOW
+        }) {
             self.min_rtt = Some((rtt, now));
         }
         Some(rtt)
@@ -195,9 +199,16 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut keepalive = Keepalive::new(&Config::default(), start);
         keepalive.start(start);
-        assert_eq!(keepalive.poll_ping(at(5)), Some(1), "the RTT is measured from the send");
+        assert_eq!(
+            keepalive.poll_ping(at(5)),
+            Some(1),
+            "the RTT is measured from the send"
+        );
         assert_eq!(keepalive.handle_pong(77, at(10)), None);
-        assert_eq!(keepalive.handle_pong(1, at(15)), Some(Duration::from_millis(10)));
+        assert_eq!(
+            keepalive.handle_pong(1, at(15)),
+            Some(Duration::from_millis(10))
+        );
         assert_eq!(keepalive.handle_pong(1, at(16)), None);
         assert_eq!(keepalive.rtt(), Some(Duration::from_millis(10)));
     }

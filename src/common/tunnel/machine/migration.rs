@@ -59,11 +59,14 @@ impl Tunnel {
 
     /// Removes and returns the sessions that were retained when the tunnel ended, ordered by ID.
     pub(super) fn take_resumable_sessions(&mut self) -> Vec<(u64, SessionEntry)> {
-        let resumable =
-            |(id, entry): (&u64, &SessionEntry)| (entry.phase != SessionPhase::TunnelEnded).then_some(*id);
+        let resumable = |(id, entry): (&u64, &SessionEntry)| {
+            (entry.phase != SessionPhase::TunnelEnded).then_some(*id)
+        };
         let mut ids: Vec<u64> = self.sessions.iter().filter_map(resumable).collect();
         ids.sort_unstable();
-        ids.into_iter().filter_map(|id| Some((id, self.detach_session(id)?))).collect()
+        ids.into_iter()
+            .filter_map(|id| Some((id, self.detach_session(id)?)))
+            .collect()
     }
 
     pub(super) fn session_mut(&mut self, id: u64) -> Option<&mut SessionEntry> {
@@ -77,7 +80,9 @@ impl Tunnel {
     /// Removes a session so that it can resume on another tunnel.
     pub(super) fn detach_session(&mut self, id: u64) -> Option<SessionEntry> {
         // A session that only waits for its reader stays here.
-        self.sessions.get(&id).filter(|entry| entry.phase != SessionPhase::TunnelEnded)?;
+        self.sessions
+            .get(&id)
+            .filter(|entry| entry.phase != SessionPhase::TunnelEnded)?;
         let mut entry = self.take_session(id)?;
         entry.detach();
         Some(entry)
@@ -86,10 +91,13 @@ impl Tunnel {
     /// Gateway: adopts a session from another tunnel and sends its `Resume`.
     pub(super) fn request_resume(&mut self, id: u64, mut entry: SessionEntry) {
         entry.session.move_to_budget(self.budget.clone());
-        entry.phase = SessionPhase::Resuming { opening: entry.phase.open_deadline() };
+        entry.phase = SessionPhase::Resuming {
+            opening: entry.phase.open_deadline(),
+        };
         let point = entry.session.resume_point();
         self.insert_session(id, entry);
-        self.lanes.push_control(Frame::Resume { session: id, point });
+        self.lanes
+            .push_control(Frame::Resume { session: id, point });
     }
 
     /// Agent: adopts a session from another tunnel, and retransmits from the gateway's resume point.
@@ -101,16 +109,28 @@ impl Tunnel {
         now: Instant,
     ) {
         if let Err(source) = entry.session.resume(point) {
-            self.close_with_protocol_error(&ProtocolError::Session { session: id, source });
+            self.close_with_protocol_error(&ProtocolError::Session {
+                session: id,
+                source,
+            });
             self.emit_reset(id, ResetReason::Internal, "invalid resume offset", true);
             return;
         }
         entry.session.move_to_budget(self.budget.clone());
         let offered = entry.phase == SessionPhase::Offered;
-        let result = if offered { ResumeResult::Pending } else { ResumeResult::Ok };
+        let result = if offered {
+            ResumeResult::Pending
+        } else {
+            ResumeResult::Ok
+        };
         let point = entry.session.resume_point();
         self.insert_session(id, entry);
-        self.lanes.push_control(Frame::ResumeAck { session: id, result, point, preface: 0 });
+        self.lanes.push_control(Frame::ResumeAck {
+            session: id,
+            result,
+            point,
+            preface: 0,
+        });
         self.continue_after_resume(id, now);
     }
 
@@ -128,7 +148,12 @@ impl Tunnel {
     pub(super) fn reject_resume(&mut self, id: u64, result: ResumeResult) {
         self.last_opened = self.last_opened.max(id);
         let point = ResumePoint::default();
-        self.lanes.push_control(Frame::ResumeAck { session: id, result, point, preface: 0 });
+        self.lanes.push_control(Frame::ResumeAck {
+            session: id,
+            result,
+            point,
+            preface: 0,
+        });
     }
 
     pub(super) fn queue_abandon(&mut self, connection_seq: u64) {
@@ -136,10 +161,15 @@ impl Tunnel {
     }
 
     pub(super) fn queue_resume_done(&mut self, connection_seq: u64) {
-        self.lanes.push_control(Frame::ResumeDone { connection_seq });
+        self.lanes
+            .push_control(Frame::ResumeDone { connection_seq });
     }
 
-    pub(super) fn receive_resume(&mut self, session: u64, point: ResumePoint) -> Result<(), ProtocolError> {
+    pub(super) fn receive_resume(
+        &mut self,
+        session: u64,
+        point: ResumePoint,
+    ) -> Result<(), ProtocolError> {
         if self.role != TunnelRole::Agent {
             return Err(ProtocolError::Direction("resume"));
         }
@@ -147,7 +177,8 @@ impl Tunnel {
             return Err(ProtocolError::ResumedInPlace { session });
         }
         if self.is_resumable {
-            self.bundle_events.push(BundleEvent::Resume { session, point });
+            self.bundle_events
+                .push(BundleEvent::Resume { session, point });
         } else {
             self.reject_resume(session, ResumeResult::Unknown);
         }
@@ -158,7 +189,8 @@ impl Tunnel {
         if self.role != TunnelRole::Agent {
             return Err(ProtocolError::Direction("resume_done"));
         }
-        self.bundle_events.push(BundleEvent::ResumeDone { connection_seq });
+        self.bundle_events
+            .push(BundleEvent::ResumeDone { connection_seq });
         Ok(())
     }
 
@@ -181,14 +213,20 @@ impl Tunnel {
         };
         match (result, opening) {
             (ResumeResult::Ok | ResumeResult::Pending, _) => {
-                entry.session.resume(&point).map_err(|source| ProtocolError::Session { session, source })?;
+                entry
+                    .session
+                    .resume(&point)
+                    .map_err(|source| ProtocolError::Session { session, source })?;
                 if opening.is_some() {
                     entry.preface = preface;
                 }
                 let next = match (result, opening) {
                     (ResumeResult::Pending, Some(deadline)) => SessionPhase::Opening { deadline },
                     (ResumeResult::Pending, None) => {
-                        return Err(ProtocolError::NotAccepted { frame: "resume_ack", session });
+                        return Err(ProtocolError::NotAccepted {
+                            frame: "resume_ack",
+                            session,
+                        });
                     }
                     _ => SessionPhase::Open,
                 };
@@ -196,7 +234,11 @@ impl Tunnel {
                 if next == SessionPhase::Open && opening.is_some() {
                     let result = OpenResult::Ok;
                     let detail = String::new();
-                    self.events.push_back(TunnelEvent::Opened { session, result, detail });
+                    self.events.push_back(TunnelEvent::Opened {
+                        session,
+                        result,
+                        detail,
+                    });
                 }
                 self.events.push_back(TunnelEvent::Resumed { session });
                 self.continue_after_resume(session, now);

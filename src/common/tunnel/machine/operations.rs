@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{
-    DrainState, Lane, OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel,
-    TunnelEvent, TunnelPhase, TunnelRole,
+    DrainState, Lane, OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError,
+    Tunnel, TunnelEvent, TunnelPhase, TunnelRole,
 };
 use crate::{
     frame::{
-        CloseReason, Frame, MAX_NAME_LEN, MAX_PREFACE_LEN, OpenRequest, OpenResult, ResetReason, SessionKind,
+        CloseReason, Frame, MAX_NAME_LEN, MAX_PREFACE_LEN, OpenRequest, OpenResult, ResetReason,
+        SessionKind,
     },
     session::CreditDue,
 };
@@ -28,9 +29,17 @@ impl Tunnel {
     /// # Errors
     ///
     /// Fails if the request is invalid, or if the tunnel is not ready, is draining or has reached a limit.
-    pub fn open(&mut self, id: u64, request: OpenRequest, now: Instant) -> Result<(), OpenRejection> {
+    pub fn open(
+        &mut self,
+        id: u64,
+        request: OpenRequest,
+        now: Instant,
+    ) -> Result<(), OpenRejection> {
         let reject = |result, detail| Err(OpenRejection { result, detail });
-        if self.role != TunnelRole::Gateway || id <= self.last_opened || self.phase != TunnelPhase::Ready {
+        if self.role != TunnelRole::Gateway
+            || id <= self.last_opened
+            || self.phase != TunnelPhase::Ready
+        {
             return reject(OpenResult::Internal, "the tunnel cannot open this session");
         }
         if request.name.len() > MAX_NAME_LEN {
@@ -38,9 +47,15 @@ impl Tunnel {
         }
         // The preface must fit in the initial window. The agent may read it before accepting, but sends
         // credit only afterward.
-        let max_preface = self.peer.map_or(0, |peer| peer.window).min(MAX_PREFACE_LEN.into());
+        let max_preface = self
+            .peer
+            .map_or(0, |peer| peer.window)
+            .min(MAX_PREFACE_LEN.into());
         if u32::from(request.preface) > max_preface {
-            return reject(OpenResult::Internal, "the session preface exceeds the agent's limit");
+            return reject(
+                OpenResult::Internal,
+                "the session preface exceeds the agent's limit",
+            );
         }
         if request.kind == SessionKind::Resource && (self.drain.is_some() || self.peer_draining) {
             return reject(OpenResult::Draining, "the tunnel is draining");
@@ -53,18 +68,31 @@ impl Tunnel {
         }
         let deadline = now + request.deadline + self.config.open_grace;
         self.create_session(id, request.kind, SessionPhase::Opening { deadline });
-        self.lanes.push_control(Frame::Open { session: id, request });
+        self.lanes.push_control(Frame::Open {
+            session: id,
+            request,
+        });
         Ok(())
     }
 
     /// Agent: accepts a session, typically once the target is connected.
     pub fn accept(&mut self, id: u64) {
-        if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|entry| entry.phase == SessionPhase::Offered)
+        {
             self.set_phase(id, SessionPhase::Open);
             let window = self.config.initial_window;
             let result = OpenResult::Ok;
             let detail = String::new();
-            self.lanes.push_control(Frame::OpenAck { session: id, result, window, detail, preface: 0 });
+            self.lanes.push_control(Frame::OpenAck {
+                session: id,
+                result,
+                window,
+                detail,
+                preface: 0,
+            });
             // Bytes that were read before accepting are acknowledged only now.
             if let Some(entry) = self.sessions.get_mut(&id)
                 && entry.session.credit_due() != CreditDue::No
@@ -78,7 +106,11 @@ impl Tunnel {
     /// Agent: rejects a session with a reason.
     pub fn reject(&mut self, id: u64, result: OpenResult, detail: &str) {
         debug_assert_ne!(result, OpenResult::Ok, "use accept() to accept a session");
-        if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|entry| entry.phase == SessionPhase::Offered)
+        {
             self.remove_session(id);
             self.queue_open_rejection(id, result, detail);
         }
@@ -104,13 +136,17 @@ impl Tunnel {
     /// Whether queued bytes are waiting to be sent. If so, [`TunnelEvent::Writable`] follows, possibly before
     /// the queue is empty. Returns `false` for an unknown session.
     pub fn has_backlog(&mut self, id: u64) -> bool {
-        self.sessions.get_mut(&id).is_some_and(SessionEntry::has_backlog)
+        self.sessions
+            .get_mut(&id)
+            .is_some_and(SessionEntry::has_backlog)
     }
 
     /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read, or 0 for
     /// an unknown session.
     pub fn unacknowledged(&self, id: u64) -> u64 {
-        self.sessions.get(&id).map_or(0, |entry| entry.session.unacknowledged())
+        self.sessions
+            .get(&id)
+            .map_or(0, |entry| entry.session.unacknowledged())
     }
 
     /// Queues as much of `bytes` as fits, and returns the number of bytes taken. If the queue is full,
@@ -123,14 +159,20 @@ impl Tunnel {
         let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
         let was_idle = entry.session.queued_len() == 0;
         let count = entry.send(bytes, &self.config)?;
-        let lane = if was_idle && count <= MAX_SPARSE_BYTES { Lane::Sparse } else { Lane::Bulk };
+        let lane = if was_idle && count <= MAX_SPARSE_BYTES {
+            Lane::Sparse
+        } else {
+            Lane::Bulk
+        };
         self.schedule_send(id, lane);
         Ok(count)
     }
 
     /// Returns up to `max` received bytes.
     pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> RecvOutcome {
-        let Some(entry) = self.sessions.get_mut(&id) else { return RecvOutcome::Gone };
+        let Some(entry) = self.sessions.get_mut(&id) else {
+            return RecvOutcome::Gone;
+        };
         let received = entry.recv(max, now);
         if matches!(received, RecvOutcome::Bytes(_)) {
             self.schedule_credit(id, now);
@@ -140,8 +182,10 @@ impl Tunnel {
 
     /// Closes the sending direction once the queued bytes are sent. Idempotent.
     pub fn finish(&mut self, id: u64) {
-        if let Some(entry) =
-            self.sessions.get_mut(&id).filter(|entry| entry.phase != SessionPhase::TunnelEnded)
+        if let Some(entry) = self
+            .sessions
+            .get_mut(&id)
+            .filter(|entry| entry.phase != SessionPhase::TunnelEnded)
         {
             entry.session.finish();
             self.schedule_send(id, Lane::Sparse);
@@ -159,20 +203,31 @@ impl Tunnel {
 
     /// Asks the peer to close an open session between two transactions.
     pub fn request_retirement(&mut self, id: u64, detail: &str) {
-        if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Open) {
-            self.lanes.push_control(Frame::Retire { session: id, detail: detail.to_owned() });
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|entry| entry.phase == SessionPhase::Open)
+        {
+            self.lanes.push_control(Frame::Retire {
+                session: id,
+                detail: detail.to_owned(),
+            });
         }
     }
 
     /// Records that the application has dropped a session. If both directions are closed, queued bytes are
     /// still delivered. Otherwise, the session is reset.
     pub fn release(&mut self, id: u64, now: Instant) {
-        let Some(entry) = self.sessions.get_mut(&id) else { return };
+        let Some(entry) = self.sessions.get_mut(&id) else {
+            return;
+        };
         match entry.phase {
             SessionPhase::TunnelEnded => self.remove_session(id),
-            SessionPhase::Offered => {
-                self.reject(id, OpenResult::Internal, "the agent dropped the session request")
-            }
+            SessionPhase::Offered => self.reject(
+                id,
+                OpenResult::Internal,
+                "the agent dropped the session request",
+            ),
             SessionPhase::Open | SessionPhase::Resuming { opening: None }
                 if entry.session.is_send_finished() && entry.session.has_received_fin() =>
             {
@@ -200,10 +255,18 @@ impl Tunnel {
         let at = now + deadline;
         match &mut self.drain {
             Some(drain) => drain.deadline = drain.deadline.min(at),
-            None => self.drain = Some(DrainState { deadline: at, done: false }),
+            None => {
+                self.drain = Some(DrainState {
+                    deadline: at,
+                    done: false,
+                })
+            }
         }
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
-        self.lanes.push_control(Frame::Drain { deadline_ms, detail: detail.to_owned() });
+        self.lanes.push_control(Frame::Drain {
+            deadline_ms,
+            detail: detail.to_owned(),
+        });
         self.check_drained();
     }
 

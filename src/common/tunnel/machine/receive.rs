@@ -26,7 +26,8 @@ impl Tunnel {
             return Ok(());
         }
         self.frames_in += 1;
-        self.dispatch_frame(frame, now).inspect_err(|error| self.close_with_protocol_error(error))
+        self.dispatch_frame(frame, now)
+            .inspect_err(|error| self.close_with_protocol_error(error))
     }
 
     /// Closes the tunnel because of a protocol violation, such as a frame that could not be decoded.
@@ -35,7 +36,9 @@ impl Tunnel {
     }
 
     fn dispatch_frame(&mut self, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
-        if self.phase == TunnelPhase::Handshaking && !matches!(frame, Frame::Hello(_) | Frame::Close { .. }) {
+        if self.phase == TunnelPhase::Handshaking
+            && !matches!(frame, Frame::Hello(_) | Frame::Close { .. })
+        {
             return Err(ProtocolError::BeforeHello(frame.name()));
         }
         if self.keepalive.handle_frame_received(now) {
@@ -51,24 +54,48 @@ impl Tunnel {
         match frame {
             Frame::Hello(hello) => self.receive_hello(hello, now)?,
             Frame::Open { session, request } => self.receive_open(session, request)?,
-            Frame::OpenAck { session, result, window, detail, preface } => {
+            Frame::OpenAck {
+                session,
+                result,
+                window,
+                detail,
+                preface,
+            } => {
                 self.receive_open_ack(session, result, window, detail, preface)?;
             }
-            Frame::Data { session, offset, bytes } => {
-                let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
+            Frame::Data {
+                session,
+                offset,
+                bytes,
+            } => {
+                let Some(entry) = self.established_session(session, name)? else {
+                    return Ok(());
+                };
                 let violation = |source| ProtocolError::Session { session, source };
                 let had_fin = entry.session.has_received_fin();
                 match is_unordered {
-                    true => entry.session.handle_unordered_data(offset, bytes).map_err(violation)?,
-                    false => entry.session.handle_data(offset, bytes).map_err(violation)?,
+                    true => entry
+                        .session
+                        .handle_unordered_data(offset, bytes)
+                        .map_err(violation)?,
+                    false => entry
+                        .session
+                        .handle_data(offset, bytes)
+                        .map_err(violation)?,
                 }
                 // After the fin, only duplicates are accepted.
                 if !had_fin {
                     self.wake_reader(session);
                 }
             }
-            Frame::Credit { session, consumed, window } => {
-                let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
+            Frame::Credit {
+                session,
+                consumed,
+                window,
+            } => {
+                let Some(entry) = self.established_session(session, name)? else {
+                    return Ok(());
+                };
                 let result = entry.session.handle_credit(consumed, window);
                 result.map_err(|source| ProtocolError::Session { session, source })?;
                 self.schedule_send(session, Lane::Bulk);
@@ -76,7 +103,9 @@ impl Tunnel {
                 self.remove_if_complete(session);
             }
             Frame::Fin { session, offset } => {
-                let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
+                let Some(entry) = self.established_session(session, name)? else {
+                    return Ok(());
+                };
                 let result = match is_unordered {
                     true => entry.session.handle_unordered_fin(offset),
                     false => entry.session.handle_fin(offset),
@@ -86,16 +115,26 @@ impl Tunnel {
                 self.schedule_credit(session, now);
                 self.remove_if_complete(session);
             }
-            Frame::Reset { session, reason, detail } => self.receive_reset(session, reason, detail, now)?,
+            Frame::Reset {
+                session,
+                reason,
+                detail,
+            } => self.receive_reset(session, reason, detail, now)?,
             Frame::Retire { session, detail } => {
                 if self.sessions.contains_key(&session) {
-                    self.events.push_back(TunnelEvent::RetirementRequested { session, detail });
+                    self.events
+                        .push_back(TunnelEvent::RetirementRequested { session, detail });
                 }
             }
             Frame::Ping { nonce } => self.lanes.push_pong(nonce),
             Frame::Pong { nonce, clock_us } => {
-                if let Some(rtt) = self.keepalive.handle_pong(nonce, now).filter(|_| !self.is_bulk()) {
-                    self.in_flight.handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));
+                if let Some(rtt) = self
+                    .keepalive
+                    .handle_pong(nonce, now)
+                    .filter(|_| !self.is_bulk())
+                {
+                    self.in_flight
+                        .handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));
                     self.ping_to_confirm_data();
                     self.bulk_senders.record_rtt(rtt, is_unordered);
                     if let Some(clock_us) = clock_us {
@@ -104,30 +143,44 @@ impl Tunnel {
                     self.events.push_back(TunnelEvent::RoundTrip { rtt });
                 }
             }
-            Frame::Drain { deadline_ms, detail } => {
+            Frame::Drain {
+                deadline_ms,
+                detail,
+            } => {
                 self.peer_draining = true;
                 let deadline = Duration::from_millis(deadline_ms.into());
-                self.events.push_back(TunnelEvent::PeerDraining { deadline, detail });
+                self.events
+                    .push_back(TunnelEvent::PeerDraining { deadline, detail });
             }
             Frame::Handover => self.events.push_back(TunnelEvent::PeerHandedOver),
-            Frame::Close { reason, detail } => self.terminate(reason, &reason.explain(detail), true, false),
+            Frame::Close { reason, detail } => {
+                self.terminate(reason, &reason.explain(detail), true, false)
+            }
             Frame::Resume { session, point } => self.receive_resume(session, point)?,
-            Frame::ResumeAck { session, result, point, preface } => {
+            Frame::ResumeAck {
+                session,
+                result,
+                point,
+                preface,
+            } => {
                 self.receive_resume_ack(session, result, preface, point, now)?;
             }
-            Frame::Abandon { connection_seq } => {
-                self.bundle_events.push(BundleEvent::Abandon { connection_seq })
-            }
+            Frame::Abandon { connection_seq } => self
+                .bundle_events
+                .push(BundleEvent::Abandon { connection_seq }),
             Frame::ResumeDone { connection_seq } => self.receive_resume_done(connection_seq)?,
             Frame::BulkDemand { connections } => {
                 if is_unordered {
-                    self.bundle_events.push(BundleEvent::BulkDemand { connections });
+                    self.bundle_events
+                        .push(BundleEvent::BulkDemand { connections });
                 }
             }
             Frame::BulkAck { .. } => return Err(ProtocolError::ConnectionKind(name)),
         }
         match self.lanes.control_len() {
-            count if count > self.config.max_control_queue => Err(ProtocolError::ControlQueueFull { count }),
+            count if count > self.config.max_control_queue => {
+                Err(ProtocolError::ControlQueueFull { count })
+            }
             _ => Ok(()),
         }
     }
@@ -146,9 +199,10 @@ impl Tunnel {
             self.terminate(CloseReason::VersionMismatch, &detail, false, true);
             return Ok(());
         }
-        for (field, value, min) in
-            [("window", hello.window, MIN_WINDOW), ("max_frame", hello.max_frame, MIN_MAX_FRAME)]
-        {
+        for (field, value, min) in [
+            ("window", hello.window, MIN_WINDOW),
+            ("max_frame", hello.max_frame, MIN_MAX_FRAME),
+        ] {
             if value < min {
                 return Err(ProtocolError::Hello { field, value, min });
             }
@@ -182,7 +236,8 @@ impl Tunnel {
             {
                 entry.is_open_delayed = true;
             }
-            self.events.push_back(TunnelEvent::Incoming { session, request });
+            self.events
+                .push_back(TunnelEvent::Incoming { session, request });
         }
         Ok(())
     }
@@ -213,7 +268,11 @@ impl Tunnel {
         } else {
             self.remove_session(session);
         }
-        self.events.push_back(TunnelEvent::Opened { session, result, detail: result.explain(detail) });
+        self.events.push_back(TunnelEvent::Opened {
+            session,
+            result,
+            detail: result.explain(detail),
+        });
         Ok(())
     }
 
@@ -232,9 +291,18 @@ impl Tunnel {
         self.remove_session(session);
         if !released {
             let detail = reason.explain(detail);
-            self.events.push_back(TunnelEvent::Reset { session, reason, detail, by_peer: true });
+            self.events.push_back(TunnelEvent::Reset {
+                session,
+                reason,
+                detail,
+                by_peer: true,
+            });
         }
-        if premature { self.count_premature_reset(now) } else { Ok(()) }
+        if premature {
+            self.count_premature_reset(now)
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts a session that the peer reset before it was accepted, and fails if there are too many. This
@@ -267,7 +335,10 @@ impl Tunnel {
         }
         match self.sessions.get_mut(&session) {
             Some(entry)
-                if matches!(entry.phase, SessionPhase::Opening { .. } | SessionPhase::Resuming { .. }) =>
+                if matches!(
+                    entry.phase,
+                    SessionPhase::Opening { .. } | SessionPhase::Resuming { .. }
+                ) =>
             {
                 Err(ProtocolError::NotAccepted { frame, session })
             }
@@ -277,8 +348,16 @@ impl Tunnel {
 
     /// Fails for a session that never existed. Frames for an ended session are allowed, since they may have
     /// been in flight.
-    pub(super) fn check_was_opened(&self, session: u64, frame: &'static str) -> Result<(), ProtocolError> {
-        if session > self.last_opened { Err(ProtocolError::NeverOpened { frame, session }) } else { Ok(()) }
+    pub(super) fn check_was_opened(
+        &self,
+        session: u64,
+        frame: &'static str,
+    ) -> Result<(), ProtocolError> {
+        if session > self.last_opened {
+            Err(ProtocolError::NeverOpened { frame, session })
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn wake_reader(&mut self, session: u64) {

@@ -112,7 +112,9 @@ impl SessionEntry {
     /// Clears the state that is specific to the previous tunnel.
     pub(super) fn detach(&mut self) {
         self.phase = match self.phase {
-            SessionPhase::Resuming { opening: Some(deadline) } => SessionPhase::Opening { deadline },
+            SessionPhase::Resuming {
+                opening: Some(deadline),
+            } => SessionPhase::Opening { deadline },
             SessionPhase::Resuming { opening: None } => SessionPhase::Open,
             phase => phase,
         };
@@ -142,7 +144,11 @@ impl SessionEntry {
     /// The current limit on unsent bytes.
     pub(super) fn send_queue_limit(&self, config: &Config) -> usize {
         let max = config.max_send_queue;
-        if self.session.budget().is_exhausted() { max.min(LOW_MEMORY_SEND_QUEUE) } else { max }
+        if self.session.budget().is_exhausted() {
+            max.min(LOW_MEMORY_SEND_QUEUE)
+        } else {
+            max
+        }
     }
 
     /// The bytes that count against `send_queue_limit`. While the budget is exhausted, this includes sent
@@ -157,7 +163,9 @@ impl SessionEntry {
     /// The number of bytes that [`send`](Self::send) would accept now.
     pub(super) fn send_capacity(&mut self, config: &Config) -> Result<usize, SessionSendError> {
         self.check_writable()?;
-        let capacity = self.send_queue_limit(config).saturating_sub(self.send_queue_len());
+        let capacity = self
+            .send_queue_limit(config)
+            .saturating_sub(self.send_queue_len());
         self.writer_blocked = capacity == 0;
         Ok(capacity)
     }
@@ -169,10 +177,18 @@ impl SessionEntry {
     }
 
     /// Queues as much of `bytes` as fits, and returns the number of bytes taken.
-    pub(super) fn send(&mut self, bytes: &mut Bytes, config: &Config) -> Result<usize, SessionSendError> {
+    pub(super) fn send(
+        &mut self,
+        bytes: &mut Bytes,
+        config: &Config,
+    ) -> Result<usize, SessionSendError> {
         self.check_writable()?;
-        let capacity = self.send_queue_limit(config).saturating_sub(self.send_queue_len());
-        let count = self.session.push(bytes, self.session.queued_len() + capacity);
+        let capacity = self
+            .send_queue_limit(config)
+            .saturating_sub(self.send_queue_len());
+        let count = self
+            .session
+            .push(bytes, self.session.queued_len() + capacity);
         self.writer_blocked = count == 0 && !bytes.is_empty();
         Ok(count)
     }

@@ -19,7 +19,10 @@ impl Tunnel {
                 self.keepalive.poll_timeout(),
                 self.open_deadlines.first().map(|(at, _)| *at),
                 self.credit_deadline,
-                self.drain.as_ref().filter(|drain| !drain.done).map(|drain| drain.deadline),
+                self.drain
+                    .as_ref()
+                    .filter(|drain| !drain.done)
+                    .map(|drain| drain.deadline),
                 self.bulk_senders.next_update,
                 self.bulk_link.as_ref().and_then(|link| link.poll_timeout()),
             ],
@@ -32,8 +35,10 @@ impl Tunnel {
     pub fn handle_timeout(&mut self, now: Instant) {
         match self.phase {
             TunnelPhase::Handshaking if now >= self.hello_deadline => {
-                let detail =
-                    format!("handshake timed out after {}", display_duration(self.config.hello_timeout));
+                let detail = format!(
+                    "handshake timed out after {}",
+                    display_duration(self.config.hello_timeout)
+                );
                 self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
             TunnelPhase::Ready => {
@@ -59,7 +64,10 @@ impl Tunnel {
                 }
             }
             Some(Liveness::Dead) => {
-                let detail = format!("no data received for {}", display_duration(self.config.dead_timeout));
+                let detail = format!(
+                    "no data received for {}",
+                    display_duration(self.config.dead_timeout)
+                );
                 self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
             Some(Liveness::Alive) | None => {}
@@ -67,8 +75,12 @@ impl Tunnel {
     }
 
     fn reset_sessions_that_forbid_delay(&mut self) {
-        let mut ids: Vec<u64> =
-            self.sessions.iter().filter(|(_, entry)| entry.forbids_delay()).map(|(id, _)| *id).collect();
+        let mut ids: Vec<u64> = self
+            .sessions
+            .iter()
+            .filter(|(_, entry)| entry.forbids_delay())
+            .map(|(id, _)| *id)
+            .collect();
         ids.sort_unstable();
         for id in ids {
             self.reset_session(
@@ -80,7 +92,12 @@ impl Tunnel {
     }
 
     fn expire_opens(&mut self, now: Instant) {
-        while let Some((_, session)) = self.open_deadlines.first().copied().filter(|(at, _)| now >= *at) {
+        while let Some((_, session)) = self
+            .open_deadlines
+            .first()
+            .copied()
+            .filter(|(at, _)| now >= *at)
+        {
             let detail = "no response to the session request".to_owned();
             let reset = Frame::Reset {
                 session,
@@ -89,7 +106,11 @@ impl Tunnel {
             };
             self.lanes.push_control(reset);
             self.remove_session(session);
-            self.events.push_back(TunnelEvent::Opened { session, result: OpenResult::Timeout, detail });
+            self.events.push_back(TunnelEvent::Opened {
+                session,
+                result: OpenResult::Timeout,
+                detail,
+            });
         }
     }
 
@@ -109,18 +130,28 @@ impl Tunnel {
     }
 
     fn expire_drain(&mut self, now: Instant) {
-        let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done && now >= drain.deadline) else {
+        let Some(drain) = self
+            .drain
+            .as_mut()
+            .filter(|drain| !drain.done && now >= drain.deadline)
+        else {
             return;
         };
         // Set first, so that the resets below do not also emit `Drained`.
         drain.done = true;
         let is_resource = |entry: &super::SessionEntry| entry.kind == SessionKind::Resource;
-        let mut ids: Vec<u64> =
-            self.sessions.iter().filter(|(_, entry)| is_resource(entry)).map(|(id, _)| *id).collect();
+        let mut ids: Vec<u64> = self
+            .sessions
+            .iter()
+            .filter(|(_, entry)| is_resource(entry))
+            .map(|(id, _)| *id)
+            .collect();
         ids.sort_unstable();
         for id in &ids {
             self.reset_session(*id, ResetReason::Draining, DRAIN_TIMEOUT_DETAIL);
         }
-        self.events.push_back(TunnelEvent::Drained { reset_count: ids.len() });
+        self.events.push_back(TunnelEvent::Drained {
+            reset_count: ids.len(),
+        });
     }
 }

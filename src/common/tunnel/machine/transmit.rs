@@ -44,7 +44,10 @@ pub(super) struct SendQueues {
 
 impl SendQueues {
     pub(super) fn new(hello: Frame) -> Self {
-        Self { hello: Some(hello), ..Self::default() }
+        Self {
+            hello: Some(hello),
+            ..Self::default()
+        }
     }
 
     pub(super) fn push_control(&mut self, frame: Frame) {
@@ -77,13 +80,17 @@ impl SendQueues {
 
     /// The sessions whose open or resume frame is still queued.
     pub(super) fn unsent_opens_and_resumes(&self) -> impl Iterator<Item = u64> {
-        let is_request = |frame: &&Frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. });
+        let is_request =
+            |frame: &&Frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. });
         self.control.iter().filter(is_request).map(Frame::session)
     }
 
     /// The sessions whose open frame is still queued.
     pub(super) fn unsent_opens(&self) -> impl Iterator<Item = u64> {
-        self.control.iter().filter(|frame| matches!(frame, Frame::Open { .. })).map(Frame::session)
+        self.control
+            .iter()
+            .filter(|frame| matches!(frame, Frame::Open { .. }))
+            .map(Frame::session)
     }
 
     /// Empties the queues before the tunnel closes. Keeps an unsent hello, and up to `max_kept` session
@@ -96,10 +103,20 @@ impl SendQueues {
             Frame::OpenAck { result, .. } => *result != OpenResult::Ok,
             _ => false,
         };
-        let control = queued.into_iter().filter(is_termination).take(max_kept).collect();
+        let control = queued
+            .into_iter()
+            .filter(is_termination)
+            .take(max_kept)
+            .collect();
         let batch = self.batch;
         let frames = self.frames;
-        *self = Self { hello: self.hello.take(), control, batch, frames, ..Self::default() };
+        *self = Self {
+            hello: self.hello.take(),
+            control,
+            batch,
+            frames,
+            ..Self::default()
+        };
     }
 
     /// Whether anything other than bulk sessions is queued.
@@ -127,7 +144,11 @@ impl SendQueues {
 impl Tunnel {
     /// Whether [`poll_transmit`](Self::poll_transmit) may have something to send.
     pub fn has_transmit(&self) -> bool {
-        let has_segments = self.is_ready() && self.bulk_link.as_deref().is_some_and(BulkLink::has_transmit);
+        let has_segments = self.is_ready()
+            && self
+                .bulk_link
+                .as_deref()
+                .is_some_and(BulkLink::has_transmit);
         let has_bulk = !self.lanes.bulk.is_empty() && self.in_flight.room() > 0;
         self.phase != TunnelPhase::Closed
             && (self.lanes.has_urgent() || self.keepalive.is_ping_due() || has_segments || has_bulk)
@@ -163,7 +184,9 @@ impl Tunnel {
 
     /// Adds a session to the send queue `lane`, if it has something to send and is not queued already.
     pub(super) fn schedule_send(&mut self, id: u64, lane: Lane) {
-        let Some(entry) = self.sessions.get_mut(&id) else { return };
+        let Some(entry) = self.sessions.get_mut(&id) else {
+            return;
+        };
         if self.bulk_senders.observe(id, entry) {
             self.bundle_events.push(BundleEvent::BulkChanged);
         }
@@ -201,7 +224,9 @@ impl Tunnel {
             self.lanes.encode_frame(&Frame::Ping { nonce });
         }
         while let Some(nonce) = self.lanes.pongs.pop_front() {
-            let clock_us = self.supports_bulk().then(|| self.bulk_senders.queue_delay.clock_us(now));
+            let clock_us = self
+                .supports_bulk()
+                .then(|| self.bulk_senders.queue_delay.clock_us(now));
             self.lanes.encode_frame(&Frame::Pong { nonce, clock_us });
         }
     }
@@ -210,7 +235,9 @@ impl Tunnel {
     /// may be sent yet, because it could overtake its session's open frame.
     fn transmit_control_queue(&mut self, max_bytes: usize) -> bool {
         while self.lanes.scratch.len() < max_bytes {
-            let Some(frame) = self.lanes.control.pop_front() else { return true };
+            let Some(frame) = self.lanes.control.pop_front() else {
+                return true;
+            };
             self.lanes.encode_frame(&frame);
             if matches!(frame, Frame::Close { .. }) {
                 self.phase = TunnelPhase::Closed;
@@ -222,15 +249,24 @@ impl Tunnel {
     /// On a bulk connection, encodes the acknowledgment and the segments that the bundle has assigned to it.
     fn transmit_segments(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) {
         let is_ready = self.is_ready();
-        let Some(link) = self.bulk_link.as_mut().filter(|_| is_ready) else { return };
+        let Some(link) = self.bulk_link.as_mut().filter(|_| is_ready) else {
+            return;
+        };
         if let Some(received) = link.poll_ack(self.keepalive.min_rtt(), now) {
             self.lanes.encode_frame(&Frame::BulkAck { received });
         }
         let mut bytes = 0;
         for _ in 0..MAX_BATCH_FRAMES {
-            let Some(segment) = link.poll_segment() else { return };
+            let Some(segment) = link.poll_segment() else {
+                return;
+            };
             self.lanes.frames += 1;
-            encode_data_header(segment.session, segment.offset, segment.len, &mut self.lanes.scratch);
+            encode_data_header(
+                segment.session,
+                segment.offset,
+                segment.len,
+                &mut self.lanes.scratch,
+            );
             self.lanes.move_encoded_to(out);
             out.extend(segment.chunks);
             bytes += segment.len;
@@ -242,15 +278,27 @@ impl Tunnel {
 
     fn transmit_credits(&mut self, now: Instant, max_bytes: usize) {
         // Data on a bulk connection also waits in its queue, and for the retransmission of lost packets.
-        let delay_factor = if self.bulk_senders.has_connections() { 2 } else { 1 };
+        let delay_factor = if self.bulk_senders.has_connections() {
+            2
+        } else {
+            1
+        };
         let rtt = self.keepalive.min_rtt().map(|rtt| rtt * delay_factor);
         let max_window = self.config.max_window;
         while self.lanes.scratch.len() < max_bytes {
-            let Some(id) = self.lanes.credits.pop_front() else { return };
-            let Some(entry) = self.sessions.get_mut(&id) else { continue };
+            let Some(id) = self.lanes.credits.pop_front() else {
+                return;
+            };
+            let Some(entry) = self.sessions.get_mut(&id) else {
+                continue;
+            };
             entry.credit_scheduled = CreditDue::No;
             let (consumed, window) = entry.session.next_credit(now, rtt, max_window);
-            self.lanes.encode_frame(&Frame::Credit { session: id, consumed, window });
+            self.lanes.encode_frame(&Frame::Credit {
+                session: id,
+                consumed,
+                window,
+            });
             self.remove_if_complete(id);
         }
     }
@@ -259,7 +307,9 @@ impl Tunnel {
         let mut bytes = 0;
         let mut frames = 0;
         while bytes < max_bytes && frames < MAX_BATCH_FRAMES / 2 {
-            let Some(id) = self.lanes.sparse.pop_front() else { break };
+            let Some(id) = self.lanes.sparse.pop_front() else {
+                break;
+            };
             bytes += self.transmit_session(id, MAX_SPARSE_BYTES, out);
             frames += 1;
             self.schedule_send(id, Lane::Bulk);
@@ -268,27 +318,45 @@ impl Tunnel {
     }
 
     /// Returns the number of payload bytes.
-    fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) -> usize {
+    fn transmit_bulk(
+        &mut self,
+        max_bytes: usize,
+        max_frames: usize,
+        out: &mut Vec<Bytes>,
+    ) -> usize {
         let mut bytes = 0;
         let mut frames = 0;
         let mut skipped = 0;
         let shares = self.lanes.bulk.len().max(2);
         let share = max_bytes.div_ceil(shares).max(MIN_QUANTUM).min(max_bytes);
         // Stop early rather than make a session spend its turn on less than half a share.
-        while bytes + share / 2 < max_bytes && frames < max_frames && skipped < self.lanes.bulk.len() {
-            let Some(id) = self.lanes.bulk.pop_front() else { break };
+        while bytes + share / 2 < max_bytes
+            && frames < max_frames
+            && skipped < self.lanes.bulk.len()
+        {
+            let Some(id) = self.lanes.bulk.pop_front() else {
+                break;
+            };
             let batch = self.lanes.batch;
-            let Some(entry) = self.sessions.get_mut(&id) else { continue };
+            let Some(entry) = self.sessions.get_mut(&id) else {
+                continue;
+            };
             match entry.batch {
                 (number, count) if number == batch && count >= FRAMES_PER_SESSION => {
                     self.lanes.bulk.push_back(id);
                     skipped += 1;
                     continue;
                 }
-                (number, count) => entry.batch = (batch, if number == batch { count + 1 } else { 1 }),
+                (number, count) => {
+                    entry.batch = (batch, if number == batch { count + 1 } else { 1 })
+                }
             }
             // A lone session may use the whole batch.
-            let quantum = if self.lanes.bulk.is_empty() { usize::MAX } else { share };
+            let quantum = if self.lanes.bulk.is_empty() {
+                usize::MAX
+            } else {
+                share
+            };
             bytes += self.transmit_session(id, quantum.min(max_bytes - bytes), out);
             frames += 1;
             self.schedule_send(id, Lane::Bulk);
@@ -299,8 +367,13 @@ impl Tunnel {
     /// Encodes one data frame of a session, followed by its `Fin` if that is due. Marks the session as no
     /// longer queued, and returns the payload length.
     fn transmit_session(&mut self, id: u64, max: usize, out: &mut Vec<Bytes>) -> usize {
-        let max_frame = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
-        let Some(entry) = self.sessions.get_mut(&id) else { return 0 };
+        let max_frame = self
+            .peer
+            .map_or(0, |peer| peer.max_frame)
+            .min(self.config.max_frame) as usize;
+        let Some(entry) = self.sessions.get_mut(&id) else {
+            return 0;
+        };
         entry.lane = Lane::None;
         // The session may have become a bulk sender since it was queued.
         if self.bulk_senders.route(id, entry) != BulkRoute::Tunnel {
@@ -315,7 +388,10 @@ impl Tunnel {
         }
         if entry.session.fin_sendable() {
             let offset = entry.session.next_fin();
-            self.lanes.encode_frame(&Frame::Fin { session: id, offset });
+            self.lanes.encode_frame(&Frame::Fin {
+                session: id,
+                offset,
+            });
         }
         self.wake_writer(id);
         self.remove_if_complete(id);

@@ -22,7 +22,11 @@ struct RelayFixture {
 async fn start_relay() -> RelayFixture {
     let (near, first) = session_pair().await;
     let (second, far) = session_pair().await;
-    RelayFixture { near, far, relay: tokio::spawn(relay(first, second)) }
+    RelayFixture {
+        near,
+        far,
+        relay: tokio::spawn(relay(first, second)),
+    }
 }
 
 /// Returns the opening and the accepting end of a new session.
@@ -31,7 +35,14 @@ async fn session_pair() -> (SessionStream, SessionStream) {
     let budget = Budget::default();
     let start = |stream, role| -> TunnelHandle {
         let hello = Hello::new(1, 1, 0);
-        let (handle, driver) = run(stream, Bytes::new(), role, Config::default(), hello, &budget);
+        let (handle, driver) = run(
+            stream,
+            Bytes::new(),
+            role,
+            Config::default(),
+            hello,
+            &budget,
+        );
         tokio::spawn(driver);
         handle
     };
@@ -43,16 +54,25 @@ async fn session_pair() -> (SessionStream, SessionStream) {
 }
 
 fn test_bytes(len: usize) -> Vec<u8> {
-    (0..len).map(|i| (i.wrapping_mul(131) ^ (i >> 9)) as u8).collect()
+    (0..len)
+        .map(|i| (i.wrapping_mul(131) ^ (i >> 9)) as u8)
+        .collect()
 }
 
 async fn wait_for_outcome(relay: JoinHandle<RelayOutcome>) -> RelayOutcome {
-    timeout(Duration::from_secs(10), relay).await.unwrap().unwrap()
+    timeout(Duration::from_secs(10), relay)
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 #[tokio::test]
 async fn relays_both_directions_with_half_close() {
-    let RelayFixture { mut near, mut far, relay } = start_relay().await;
+    let RelayFixture {
+        mut near,
+        mut far,
+        relay,
+    } = start_relay().await;
     let up = test_bytes(3_000_001);
     let down = test_bytes(2_000_003);
     let mut got_up = Vec::new();
@@ -69,33 +89,57 @@ async fn relays_both_directions_with_half_close() {
     };
     tokio::join!(client, server);
     assert!(got_up == up && got_down == down);
-    assert!(matches!(wait_for_outcome(relay).await, RelayOutcome::Finished));
+    assert!(matches!(
+        wait_for_outcome(relay).await,
+        RelayOutcome::Finished
+    ));
 }
 
 #[tokio::test]
 async fn reset_propagates_after_earlier_data() {
-    let RelayFixture { mut near, mut far, relay } = start_relay().await;
+    let RelayFixture {
+        mut near,
+        mut far,
+        relay,
+    } = start_relay().await;
     near.write_all(b"last words").await.unwrap();
     let mut received = [0; 10];
     far.read_exact(&mut received).await.unwrap();
     assert_eq!(&received, b"last words");
     near.reset(ResetReason::CallerDisconnected, "by a test");
-    let reset = timeout(Duration::from_secs(10), far.wait_for_reset()).await.unwrap();
-    assert_eq!((reset.reason, reset.detail.as_str()), (ResetReason::CallerDisconnected, "by a test"));
-    assert!(matches!(wait_for_outcome(relay).await, RelayOutcome::FirstReset(_)));
+    let reset = timeout(Duration::from_secs(10), far.wait_for_reset())
+        .await
+        .unwrap();
+    assert_eq!(
+        (reset.reason, reset.detail.as_str()),
+        (ResetReason::CallerDisconnected, "by a test")
+    );
+    assert!(matches!(
+        wait_for_outcome(relay).await,
+        RelayOutcome::FirstReset(_)
+    ));
 
     let RelayFixture { near, far, relay } = start_relay().await;
     far.reset(ResetReason::TargetReset, "by a test");
-    let reset = timeout(Duration::from_secs(10), near.wait_for_reset()).await.unwrap();
+    let reset = timeout(Duration::from_secs(10), near.wait_for_reset())
+        .await
+        .unwrap();
     assert_eq!(reset.reason, ResetReason::TargetReset);
-    assert!(matches!(wait_for_outcome(relay).await, RelayOutcome::SecondReset(_)));
+    assert!(matches!(
+        wait_for_outcome(relay).await,
+        RelayOutcome::SecondReset(_)
+    ));
 }
 
 #[tokio::test]
 async fn stalled_reader_applies_backpressure() {
     // Generated first: on a busy machine this blocks for seconds, long enough for tunnels to time out.
     let all = test_bytes(64 << 20);
-    let RelayFixture { mut near, mut far, relay } = start_relay().await;
+    let RelayFixture {
+        mut near,
+        mut far,
+        relay,
+    } = start_relay().await;
     let length = all.len();
     let mut write = tokio::spawn(async move {
         near.write_all(&all).await.unwrap();
@@ -103,7 +147,12 @@ async fn stalled_reader_applies_backpressure() {
         near
     });
     // With nobody reading, the windows and queues hold only part of the data.
-    assert!(timeout(Duration::from_millis(500), &mut write).await.is_err(), "the writer was not blocked");
+    assert!(
+        timeout(Duration::from_millis(500), &mut write)
+            .await
+            .is_err(),
+        "the writer was not blocked"
+    );
     let mut received = Vec::new();
     far.read_to_end(&mut received).await.unwrap();
     assert_eq!(received.len(), length);

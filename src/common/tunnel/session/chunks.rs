@@ -47,7 +47,11 @@ impl ChunkQueue {
             self.seal_tail();
         }
         let front = self.sealed.front_mut().filter(|_| max > 0)?;
-        let chunk = if front.len() <= max { self.sealed.pop_front()? } else { front.split_to(max) };
+        let chunk = if front.len() <= max {
+            self.sealed.pop_front()?
+        } else {
+            front.split_to(max)
+        };
         self.len -= chunk.len();
         self.release_if_empty();
         Some(chunk)
@@ -83,7 +87,9 @@ impl ChunkQueue {
         self.seal_tail();
         let mut kept = Self::default();
         while kept.len < count {
-            let Some(chunk) = self.pop(count - kept.len) else { break };
+            let Some(chunk) = self.pop(count - kept.len) else {
+                break;
+            };
             kept.len += chunk.len();
             kept.sealed.push_back(chunk);
         }
@@ -110,7 +116,8 @@ impl ChunkQueue {
 
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
-            self.sealed.push_back(std::mem::take(&mut self.tail).freeze());
+            self.sealed
+                .push_back(std::mem::take(&mut self.tail).freeze());
         }
     }
 }
@@ -124,7 +131,9 @@ mod tests {
         let mut chunks = ChunkQueue::default();
         let bytes: Vec<u8> = (0..60_000u32).map(|i| (i * 7 % 251) as u8).collect();
         let mut rest = Bytes::from(bytes.clone());
-        for len in [1, 2, 5000, 3, 4, 20_000, 10, 4095, 4096, 4095, 4095, 4095, 4095] {
+        for len in [
+            1, 2, 5000, 3, 4, 20_000, 10, 4095, 4096, 4095, 4095, 4095, 4095,
+        ] {
             chunks.push(rest.split_to(len));
         }
         let total = chunks.len();

@@ -79,16 +79,26 @@ impl RecvSide {
         }
     }
 
-    pub(super) fn handle_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), SessionViolation> {
+    pub(super) fn handle_data(
+        &mut self,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), SessionViolation> {
         if let Some(fin) = self.fin {
             return Err(SessionViolation::AfterFin { fin });
         }
         if offset != self.received {
-            return Err(SessionViolation::Offset { offset, expected: self.received });
+            return Err(SessionViolation::Offset {
+                offset,
+                expected: self.received,
+            });
         }
         let end = offset.saturating_add(bytes.len() as u64);
         if end > self.limit {
-            return Err(SessionViolation::OverWindow { end, limit: self.limit });
+            return Err(SessionViolation::OverWindow {
+                end,
+                limit: self.limit,
+            });
         }
         self.received = end;
         self.queue.push(bytes);
@@ -100,7 +110,10 @@ impl RecvSide {
             return Err(SessionViolation::AfterFin { fin });
         }
         if offset != self.received {
-            return Err(SessionViolation::Offset { offset, expected: self.received });
+            return Err(SessionViolation::Offset {
+                offset,
+                expected: self.received,
+            });
         }
         self.fin = Some(offset);
         Ok(())
@@ -127,7 +140,10 @@ impl RecvSide {
             return Err(SessionViolation::AfterFin { fin });
         }
         if end > self.limit {
-            return Err(SessionViolation::OverWindow { end, limit: self.limit });
+            return Err(SessionViolation::OverWindow {
+                end,
+                limit: self.limit,
+            });
         }
         if end <= self.received {
             return Ok(());
@@ -160,7 +176,9 @@ impl RecvSide {
 
     /// Moves what is next in order out of the reorder buffer. Returns whether there was anything.
     pub(super) fn reassemble(&mut self) -> bool {
-        let Some(reorder) = &mut self.reorder else { return false };
+        let Some(reorder) = &mut self.reorder else {
+            return false;
+        };
         let before = (self.received, self.fin);
         while let Some(mut run) = reorder.take_run(self.received) {
             self.received += run.len() as u64;
@@ -183,7 +201,9 @@ impl RecvSide {
 
     /// How far the data that has arrived extends beyond the first gap, in bytes.
     fn reorder_span(&self) -> u64 {
-        self.reorder.as_ref().map_or(0, |reorder| reorder.end().saturating_sub(self.received))
+        self.reorder
+            .as_ref()
+            .map_or(0, |reorder| reorder.end().saturating_sub(self.received))
     }
 
     pub(super) fn read(&mut self, max: usize, now: Instant) -> Option<Bytes> {
@@ -217,11 +237,17 @@ impl RecvSide {
     }
 
     fn credit_step(&self) -> u32 {
-        (self.window / 4).min(if self.paced_step > 0 { self.paced_step } else { MAX_CREDIT_STEP })
+        (self.window / 4).min(if self.paced_step > 0 {
+            self.paced_step
+        } else {
+            MAX_CREDIT_STEP
+        })
     }
 
     pub(super) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
-        self.paced_step = u32::try_from(allowance).unwrap_or(u32::MAX).clamp(MIN_PACED_STEP, MAX_CREDIT_STEP);
+        self.paced_step = u32::try_from(allowance)
+            .unwrap_or(u32::MAX)
+            .clamp(MIN_PACED_STEP, MAX_CREDIT_STEP);
         std::mem::take(&mut self.paced_growth).into()
     }
 
@@ -244,11 +270,20 @@ impl RecvSide {
             self.limit = self.limit.max(self.consumed + u64::from(self.window));
         } else {
             // A window that opened all at once would let the peer send a burst.
-            self.tune_window(now, rtt, max_window.min(self.window.saturating_mul(2)), budget);
+            self.tune_window(
+                now,
+                rtt,
+                max_window.min(self.window.saturating_mul(2)),
+                budget,
+            );
             let read = self.consumed.saturating_sub(self.credited);
-            let step = (self.consumed + u64::from(self.window)).saturating_sub(self.limit).min(2 * read);
+            let step = (self.consumed + u64::from(self.window))
+                .saturating_sub(self.limit)
+                .min(2 * read);
             self.limit += step;
-            self.paced_growth = self.paced_growth.saturating_add(step.saturating_sub(read) as u32);
+            self.paced_growth = self
+                .paced_growth
+                .saturating_add(step.saturating_sub(read) as u32);
         }
         self.credited = self.credit_offset();
         (self.credited, (self.limit - self.consumed) as u32)
@@ -300,7 +335,13 @@ impl RecvSide {
 
     /// Adjusts the receive window. It grows if it was consumed in under two round trips, since it then limits
     /// throughput, and if reordering takes up much of it. It is halved while the memory budget is exhausted.
-    fn tune_window(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32, budget: &Budget) {
+    fn tune_window(
+        &mut self,
+        now: Instant,
+        rtt: Option<Duration>,
+        max_window: u32,
+        budget: &Budget,
+    ) {
         if budget.is_exhausted() {
             let before = self.window_growth();
             self.window = (self.window / 2).max(LOW_MEMORY_WINDOW.min(self.initial_window));
@@ -311,15 +352,21 @@ impl RecvSide {
         if self.reorder_span() > u64::from(self.window / 4) {
             self.try_grow_window(2, max_window, budget);
         }
-        let Some((since, from)) = self.measurement_start else { return };
+        let Some((since, from)) = self.measurement_start else {
+            return;
+        };
         if self.consumed - from < u64::from(self.window) {
             return;
         }
         // Start the next measurement with the next read, to exclude the wait for this credit.
         self.measurement_start = None;
         let elapsed = now.saturating_duration_since(since);
-        let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * 2) else { return };
-        for factor in [16, 8, 4, 2].into_iter().skip_while(|factor| *factor > max_growth_factor(elapsed, rtt))
+        let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * 2) else {
+            return;
+        };
+        for factor in [16, 8, 4, 2]
+            .into_iter()
+            .skip_while(|factor| *factor > max_growth_factor(elapsed, rtt))
         {
             if self.try_grow_window(factor, max_window, budget) {
                 return;
@@ -331,8 +378,8 @@ impl RecvSide {
         let next = self.window.saturating_mul(factor).min(max_window);
         // Growth back to the initial window needs no reservation.
         let extra = next.saturating_sub(self.initial_window) as usize;
-        let grows =
-            next > self.window && budget.try_reserve_growth(extra.saturating_sub(self.window_growth()));
+        let grows = next > self.window
+            && budget.try_reserve_growth(extra.saturating_sub(self.window_growth()));
         if grows {
             self.window = next;
         }

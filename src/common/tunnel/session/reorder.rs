@@ -26,7 +26,9 @@ impl ReorderBuffer {
 
     /// The offset after the last buffered byte, or 0 if there is none.
     pub(super) fn end(&self) -> u64 {
-        self.runs.last_key_value().map_or(0, |(start, run)| start + run.len() as u64)
+        self.runs
+            .last_key_value()
+            .map_or(0, |(start, run)| start + run.len() as u64)
     }
 
     /// Stores the bytes that are not buffered yet.
@@ -44,7 +46,11 @@ impl ReorderBuffer {
                 Some((start, end)) if end == offset => start,
                 _ => offset,
             };
-            let gap = self.runs.range(offset..).next().map_or(u64::MAX, |(next, _)| next - offset);
+            let gap = self
+                .runs
+                .range(offset..)
+                .next()
+                .map_or(u64::MAX, |(next, _)| next - offset);
             let piece = bytes.split_to(gap.min(bytes.len() as u64) as usize);
             offset += piece.len() as u64;
             self.len += piece.len();

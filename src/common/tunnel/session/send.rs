@@ -56,7 +56,9 @@ impl SendSide {
     /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
     pub(super) fn push(&mut self, bytes: &mut Bytes, queue_limit: usize) -> usize {
         debug_assert_eq!(self.fin, FinState::Open);
-        let count = bytes.len().min(queue_limit.saturating_sub(self.queued.len()));
+        let count = bytes
+            .len()
+            .min(queue_limit.saturating_sub(self.queued.len()));
         if count > 0 {
             self.queued.push(bytes.split_to(count));
         }
@@ -71,7 +73,9 @@ impl SendSide {
 
     /// The number of queued bytes that the window allows to be sent now.
     pub(super) fn sendable_len(&self) -> usize {
-        usize::try_from(self.limit - self.sent).unwrap_or(usize::MAX).min(self.queued.len())
+        usize::try_from(self.limit - self.sent)
+            .unwrap_or(usize::MAX)
+            .min(self.queued.len())
     }
 
     pub(super) fn fin_sendable(&self) -> bool {
@@ -101,11 +105,19 @@ impl SendSide {
 
     /// Applies a cumulative credit, in which the fin counts as one more byte. Returns the number of bytes
     /// freed.
-    pub(super) fn handle_credit(&mut self, consumed: u64, window: u32) -> Result<usize, SessionViolation> {
+    pub(super) fn handle_credit(
+        &mut self,
+        consumed: u64,
+        window: u32,
+    ) -> Result<usize, SessionViolation> {
         let ended = self.is_fin_sent() && consumed == self.max_sent + 1;
         let bytes = consumed - u64::from(ended);
         if bytes < self.acked || bytes > self.max_sent {
-            return Err(SessionViolation::Credit { consumed, acked: self.acked, sent: self.max_sent });
+            return Err(SessionViolation::Credit {
+                consumed,
+                acked: self.acked,
+                sent: self.max_sent,
+            });
         }
         if ended {
             self.fin = FinState::Acknowledged;
@@ -127,11 +139,20 @@ impl SendSide {
     /// Requeues the bytes that the peer has not received, for retransmission. Returns the number of bytes
     /// freed.
     pub(super) fn rewind(&mut self, point: &ResumePoint) -> Result<usize, SessionViolation> {
-        let ResumePoint { received, consumed, window, finished } = *point;
+        let ResumePoint {
+            received,
+            consumed,
+            window,
+            finished,
+        } = *point;
         let ended = received == self.max_sent && self.is_fin_sent();
         let possible = self.acked <= consumed && consumed <= received && received <= self.max_sent;
         if !possible || (finished && !ended) || (!finished && self.fin == FinState::Acknowledged) {
-            return Err(SessionViolation::Resume { received, acked: self.acked, sent: self.max_sent });
+            return Err(SessionViolation::Resume {
+                received,
+                acked: self.acked,
+                sent: self.max_sent,
+            });
         }
         let freed = self.acknowledge(consumed, window);
         self.seek(received);
@@ -162,7 +183,9 @@ impl SendSide {
 
     /// Allows sending up to offset `consumed + window`. Never lowers the current limit.
     pub(super) fn open_window(&mut self, consumed: u64, window: u32) {
-        self.limit = self.limit.max(consumed.saturating_add(window.min(MAX_SEND_WINDOW).into()));
+        self.limit = self
+            .limit
+            .max(consumed.saturating_add(window.min(MAX_SEND_WINDOW).into()));
     }
 
     pub(super) fn is_finished(&self) -> bool {

@@ -54,11 +54,19 @@ fn out_of_range_credit_is_rejected() {
     session.handle_credit(30, 0).unwrap();
     assert_eq!(
         session.handle_credit(41, 0),
-        Err(SessionViolation::Credit { consumed: 41, acked: 30, sent: 40 })
+        Err(SessionViolation::Credit {
+            consumed: 41,
+            acked: 30,
+            sent: 40
+        })
     );
     assert_eq!(
         session.handle_credit(29, 0),
-        Err(SessionViolation::Credit { consumed: 29, acked: 30, sent: 40 })
+        Err(SessionViolation::Credit {
+            consumed: 29,
+            acked: 30,
+            sent: 40
+        })
     );
 }
 
@@ -67,18 +75,45 @@ fn gaps_duplicates_and_overruns_are_rejected() {
     let (mut session, budget) = session();
     session.handle_data(0, Bytes::from(vec![0; 10])).unwrap();
     let gap = session.handle_data(11, Bytes::from_static(b"x"));
-    assert_eq!(gap, Err(SessionViolation::Offset { offset: 11, expected: 10 }));
+    assert_eq!(
+        gap,
+        Err(SessionViolation::Offset {
+            offset: 11,
+            expected: 10
+        })
+    );
     let repeat = session.handle_data(9, Bytes::from_static(b"x"));
-    assert_eq!(repeat, Err(SessionViolation::Offset { offset: 9, expected: 10 }));
+    assert_eq!(
+        repeat,
+        Err(SessionViolation::Offset {
+            offset: 9,
+            expected: 10
+        })
+    );
     let over = session.handle_data(10, Bytes::from(vec![0; 991]));
-    assert_eq!(over, Err(SessionViolation::OverWindow { end: 1001, limit: 1000 }));
-    assert_eq!(session.handle_fin(9), Err(SessionViolation::Offset { offset: 9, expected: 10 }));
+    assert_eq!(
+        over,
+        Err(SessionViolation::OverWindow {
+            end: 1001,
+            limit: 1000
+        })
+    );
+    assert_eq!(
+        session.handle_fin(9),
+        Err(SessionViolation::Offset {
+            offset: 9,
+            expected: 10
+        })
+    );
     session.handle_fin(10).unwrap();
     assert_eq!(
         session.handle_data(10, Bytes::from_static(b"x")),
         Err(SessionViolation::AfterFin { fin: 10 })
     );
-    assert_eq!(session.handle_fin(10), Err(SessionViolation::AfterFin { fin: 10 }));
+    assert_eq!(
+        session.handle_fin(10),
+        Err(SessionViolation::AfterFin { fin: 10 })
+    );
     assert_eq!(budget.held_bytes(), 10);
 }
 
@@ -102,7 +137,9 @@ fn credit_is_due_at_quarter_window_and_eof() {
 #[test]
 fn large_window_is_credited_every_mebibyte() {
     let mut session = SessionBuffers::new(0, 32 << 20, Budget::new(64 << 20));
-    session.handle_data(0, Bytes::from(vec![0; 1 << 20])).unwrap();
+    session
+        .handle_data(0, Bytes::from(vec![0; 1 << 20]))
+        .unwrap();
     session.read((1 << 20) - 1, Instant::now()).unwrap();
     assert_eq!(session.credit_due(), CreditDue::Later);
     session.read(1, Instant::now()).unwrap();
@@ -121,7 +158,9 @@ fn consume(
     let mut window = 0;
     for _ in 0..windows * 4 {
         *now += each / 4;
-        session.handle_data(session.received(), Bytes::from(vec![0; 250])).unwrap();
+        session
+            .handle_data(session.received(), Bytes::from(vec![0; 250]))
+            .unwrap();
         session.read(250, *now).unwrap();
         window = session.next_credit(*now, Some(rtt), 4000).1;
     }
@@ -132,9 +171,17 @@ fn consume(
 fn window_grows_when_it_limits_throughput() {
     let (mut session, budget) = session();
     let mut now = Instant::now();
-    assert_eq!(consume(&mut session, &mut now, 4, 20 * MS, 4 * MS), 1000, "slow reader");
+    assert_eq!(
+        consume(&mut session, &mut now, 4, 20 * MS, 4 * MS),
+        1000,
+        "slow reader"
+    );
     assert_eq!(consume(&mut session, &mut now, 2, 6 * MS, 4 * MS), 2000);
-    assert_eq!(consume(&mut session, &mut now, 20, MS, 4 * MS), 4000, "the cap");
+    assert_eq!(
+        consume(&mut session, &mut now, 20, MS, 4 * MS),
+        4000,
+        "the cap"
+    );
     assert_eq!(budget.window_growth(), 3000);
     drop(session);
     assert_eq!(budget.window_growth(), 0);

@@ -17,8 +17,8 @@ use warren_net::tls::SocketStream;
 
 use super::{
     FLUSH_TIMEOUT, MAX_READ_SIZE, MAX_WRITE_SIZE, MIN_READ_SIZE, RESETS_WHEN_KILLED, SpliceOutcome,
-    SpliceReport, YIELD_AFTER_BYTES, is_remote_socket_failure, outcome_from_send_error, reset_on_close,
-    wait_until_delivered, write_all,
+    SpliceReport, YIELD_AFTER_BYTES, is_remote_socket_failure, outcome_from_send_error,
+    reset_on_close, wait_until_delivered, write_all,
 };
 use crate::{connection::SessionStream, frame::ResetReason};
 
@@ -52,7 +52,11 @@ pub async fn splice_stream(
             session.reset(on_socket_loss, &detail);
         }
     }
-    SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
+    SpliceReport {
+        to_socket: meter.received(),
+        from_socket: meter.sent(),
+        end,
+    }
 }
 
 async fn copy_bidirectional<S: SocketStream>(
@@ -95,7 +99,9 @@ async fn copy_from_stream(
     let mut read_size = MIN_READ_SIZE;
     let mut is_busy = false;
     loop {
-        let buffer = read_chunk(read, read_size, is_busy).await.map_err(SpliceOutcome::Socket)?;
+        let buffer = read_chunk(read, read_size, is_busy)
+            .await
+            .map_err(SpliceOutcome::Socket)?;
         let count = buffer.len();
         if count == 0 {
             session.finish();
@@ -108,7 +114,10 @@ async fn copy_from_stream(
         } else if count < read_size / 4 {
             read_size = (read_size / 2).max(MIN_READ_SIZE);
         }
-        session.send_bytes(buffer.freeze()).await.map_err(outcome_from_send_error)?;
+        session
+            .send_bytes(buffer.freeze())
+            .await
+            .map_err(outcome_from_send_error)?;
     }
 }
 
@@ -121,7 +130,9 @@ async fn read_chunk(
 ) -> io::Result<BytesMut> {
     let mut retained = None;
     poll_fn(|cx| {
-        let mut buffer = retained.take().unwrap_or_else(|| BytesMut::with_capacity(read_size));
+        let mut buffer = retained
+            .take()
+            .unwrap_or_else(|| BytesMut::with_capacity(read_size));
         let read = pin!(read.read_buf(&mut buffer)).poll(cx);
         if read.is_pending() && is_busy {
             retained = Some(buffer);
@@ -138,11 +149,17 @@ async fn copy_to_stream(
 ) -> Result<(), SpliceOutcome> {
     let mut since_yield = 0;
     let mut chunks = std::collections::VecDeque::new();
-    while session.recv_many(MAX_WRITE_SIZE, &mut chunks).await.map_err(SpliceOutcome::Session)? {
+    while session
+        .recv_many(MAX_WRITE_SIZE, &mut chunks)
+        .await
+        .map_err(SpliceOutcome::Session)?
+    {
         let write_once = |cx: &mut Context<'_>, slices: &[IoSlice<'_>]| {
             Pin::new(&mut *write).poll_write_vectored(cx, slices)
         };
-        since_yield += write_all(&mut chunks, write_once).await.map_err(SpliceOutcome::Socket)?;
+        since_yield += write_all(&mut chunks, write_once)
+            .await
+            .map_err(SpliceOutcome::Socket)?;
         write.flush().await.map_err(SpliceOutcome::Socket)?;
         chunks.shrink_to(0);
         if since_yield >= YIELD_AFTER_BYTES {
@@ -152,7 +169,9 @@ async fn copy_to_stream(
     }
     match write.shutdown().await {
         // An already closed socket is not an error, because all of its data was written.
-        Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceOutcome::Socket(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotConnected => {
+            Err(SpliceOutcome::Socket(error))
+        }
         _ => Ok(()),
     }
 }

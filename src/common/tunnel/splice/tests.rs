@@ -33,8 +33,16 @@ struct SpliceFixture {
 async fn session() -> (SessionStream, SessionStream, TunnelHandle) {
     let (left, right) = duplex(256 * 1024);
     let budget = Budget::default();
-    let start =
-        |stream, role| run(stream, Bytes::new(), role, Config::default(), Hello::new(1, 1, 0), &budget);
+    let start = |stream, role| {
+        run(
+            stream,
+            Bytes::new(),
+            role,
+            Config::default(),
+            Hello::new(1, 1, 0),
+            &budget,
+        )
+    };
     let (gateway, driver) = start(left, TunnelRole::Gateway);
     tokio::spawn(driver);
     let (agent, driver) = start(right, TunnelRole::Agent);
@@ -51,26 +59,47 @@ async fn start_splices() -> SpliceFixture {
     let (egress, target) = socket_pair().await;
     let near = tokio::spawn(splice(near, ingress, ResetReason::CallerDisconnected));
     let far = tokio::spawn(splice(far, egress, ResetReason::TargetReset));
-    SpliceFixture { caller, target, near, far, agent, session }
+    SpliceFixture {
+        caller,
+        target,
+        near,
+        far,
+        agent,
+        session,
+    }
 }
 
 async fn socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+    let (near, far) = tokio::join!(
+        TcpStream::connect(listener.local_addr().unwrap()),
+        listener.accept()
+    );
     (near.unwrap(), far.unwrap().0)
 }
 
 fn test_bytes(len: usize) -> Vec<u8> {
-    (0..len).map(|i| (i.wrapping_mul(131) ^ (i >> 9)) as u8).collect()
+    (0..len)
+        .map(|i| (i.wrapping_mul(131) ^ (i >> 9)) as u8)
+        .collect()
 }
 
 async fn wait_for_report(task: JoinHandle<SpliceReport>) -> SpliceReport {
-    timeout(Duration::from_secs(10), task).await.unwrap().unwrap()
+    timeout(Duration::from_secs(10), task)
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 #[tokio::test]
 async fn copies_both_directions_and_closes_cleanly() {
-    let SpliceFixture { mut caller, mut target, near, far, .. } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        mut target,
+        near,
+        far,
+        ..
+    } = start_splices().await;
     let up = test_bytes(3_000_001);
     let down = test_bytes(2_000_003);
     let mut got_up = Vec::new();
@@ -89,17 +118,27 @@ async fn copies_both_directions_and_closes_cleanly() {
     assert!(got_up == up && got_down == down);
     let near = wait_for_report(near).await;
     let far = wait_for_report(far).await;
-    assert!(matches!((&near.end, &far.end), (SpliceOutcome::Finished, SpliceOutcome::Finished)));
+    assert!(matches!(
+        (&near.end, &far.end),
+        (SpliceOutcome::Finished, SpliceOutcome::Finished)
+    ));
     assert_eq!((near.from_socket, near.to_socket), (3_000_001, 2_000_003));
     assert_eq!((far.from_socket, far.to_socket), (2_000_003, 3_000_001));
 }
 
 #[tokio::test]
 async fn slow_reader_gets_all_data_after_clean_close() {
-    let SpliceFixture { mut caller, mut target, near, .. } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        mut target,
+        near,
+        ..
+    } = start_splices().await;
     // The response fits in the caller's and the gateway's socket buffers together, but in neither alone.
     let answer = test_bytes(300_000);
-    SockRef::from(&caller).set_recv_buffer_size(8 * 1024).unwrap();
+    SockRef::from(&caller)
+        .set_recv_buffer_size(8 * 1024)
+        .unwrap();
     caller.shutdown().await.unwrap();
     target.write_all(&answer).await.unwrap();
     target.shutdown().await.unwrap();
@@ -114,21 +153,43 @@ async fn slow_reader_gets_all_data_after_clean_close() {
 
 #[tokio::test]
 async fn target_reset_resets_caller() {
-    let SpliceFixture { mut caller, target, near, far, .. } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        target,
+        near,
+        far,
+        ..
+    } = start_splices().await;
     target.set_zero_linger().unwrap();
     drop(target);
     let error = caller.read(&mut [0; 8]).await.unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "a reset must not look like EOF");
-    assert!(matches!(wait_for_report(far).await.end, SpliceOutcome::Socket(_)));
+    assert_eq!(
+        error.kind(),
+        io::ErrorKind::ConnectionReset,
+        "a reset must not look like EOF"
+    );
+    assert!(matches!(
+        wait_for_report(far).await.end,
+        SpliceOutcome::Socket(_)
+    ));
     let SpliceOutcome::Session(reset) = wait_for_report(near).await.end else {
         panic!("expected a session reset")
     };
-    assert_eq!((reset.reason, reset.by_peer), (ResetReason::TargetReset, true));
+    assert_eq!(
+        (reset.reason, reset.by_peer),
+        (ResetReason::TargetReset, true)
+    );
 }
 
 #[tokio::test]
 async fn caller_reset_after_fin_reaches_target() {
-    let SpliceFixture { mut caller, mut target, near, far, .. } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        mut target,
+        near,
+        far,
+        ..
+    } = start_splices().await;
     caller.write_all(b"ask").await.unwrap();
     caller.shutdown().await.unwrap();
     let mut request = Vec::new();
@@ -136,7 +197,9 @@ async fn caller_reset_after_fin_reaches_target() {
     assert_eq!(request, b"ask");
     caller.set_zero_linger().unwrap();
     drop(caller);
-    let SpliceOutcome::Socket(_) = wait_for_report(near).await.end else { panic!("the socket broke") };
+    let SpliceOutcome::Socket(_) = wait_for_report(near).await.end else {
+        panic!("the socket broke")
+    };
     let SpliceOutcome::Session(reset) = wait_for_report(far).await.end else {
         panic!("expected a session reset")
     };
@@ -147,7 +210,12 @@ async fn caller_reset_after_fin_reaches_target() {
 
 #[tokio::test]
 async fn response_is_delivered_after_target_closes() {
-    let SpliceFixture { mut caller, mut target, near, .. } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        mut target,
+        near,
+        ..
+    } = start_splices().await;
     caller.write_all(&test_bytes(10)).await.unwrap();
     target.read_exact(&mut [0; 10]).await.unwrap();
     target.write_all(&test_bytes(100_000)).await.unwrap();
@@ -164,10 +232,20 @@ async fn response_is_delivered_after_target_closes() {
 
 #[tokio::test]
 async fn session_reset_resets_both_sockets() {
-    let SpliceFixture { mut caller, mut target, near, far, agent, session } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        mut target,
+        near,
+        far,
+        agent,
+        session,
+    } = start_splices().await;
     agent.reset(session, ResetReason::Disabled, "disabled");
     for socket in [&mut caller, &mut target] {
-        assert_eq!(socket.read(&mut [0; 8]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(
+            socket.read(&mut [0; 8]).await.unwrap_err().kind(),
+            io::ErrorKind::ConnectionReset
+        );
     }
     for task in [near, far] {
         let SpliceOutcome::Session(reset) = wait_for_report(task).await.end else {
@@ -179,10 +257,17 @@ async fn session_reset_resets_both_sockets() {
 
 #[tokio::test]
 async fn data_after_tcp_urgent_byte_is_delivered() {
-    let SpliceFixture { mut caller, mut target, .. } = start_splices().await;
+    let SpliceFixture {
+        mut caller,
+        mut target,
+        ..
+    } = start_splices().await;
     for round in 0..10 {
-        let (sender, listener) =
-            if round % 2 == 0 { (&mut caller, &mut target) } else { (&mut target, &mut caller) };
+        let (sender, listener) = if round % 2 == 0 {
+            (&mut caller, &mut target)
+        } else {
+            (&mut target, &mut caller)
+        };
         sender.write_all(b"before").await.unwrap();
         SockRef::from(&*sender).send_out_of_band(b"!").unwrap();
         sender.write_all(b"after").await.unwrap();
@@ -199,7 +284,9 @@ async fn data_after_tcp_urgent_byte_is_delivered() {
 #[tokio::test]
 async fn early_response_reaches_caller_during_upload() {
     for _ in 0..40 {
-        let SpliceFixture { caller, mut target, .. } = start_splices().await;
+        let SpliceFixture {
+            caller, mut target, ..
+        } = start_splices().await;
         let (mut reader, mut writer) = caller.into_split();
         let writer = tokio::spawn(async move {
             loop {
@@ -220,7 +307,11 @@ async fn early_response_reaches_caller_during_upload() {
         // get EPIPE.
         let write_error = writer.await.unwrap();
         let first_error = end.err().unwrap_or(write_error);
-        assert_eq!(first_error.kind(), io::ErrorKind::ConnectionReset, "a reset must not look like EOF");
+        assert_eq!(
+            first_error.kind(),
+            io::ErrorKind::ConnectionReset,
+            "a reset must not look like EOF"
+        );
     }
 }
 
@@ -232,18 +323,26 @@ async fn stalled_splice() -> (TcpStream, Arc<SessionMeter>, impl Sized) {
     tokio::spawn(splice(near, ingress, ResetReason::CallerDisconnected));
     let block = test_bytes(1 << 20);
     let fill = async {
-        while timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok()
+        while timeout(Duration::from_millis(200), caller.write_all(&block))
+            .await
+            .is_ok()
             || meter.sent() <= WINDOW
         {}
     };
-    timeout(Duration::from_secs(30), fill).await.expect("the session fills its window and stalls");
+    timeout(Duration::from_secs(30), fill)
+        .await
+        .expect("the session fills its window and stalls");
     (caller, meter, (far, agent))
 }
 
 #[tokio::test]
 async fn stalled_session_buffers_one_read_beyond_window() {
     let (_caller, meter, _peer) = stalled_splice().await;
-    assert!(meter.sent() <= WINDOW + MAX_READ_SIZE as u64, "{}", meter.sent());
+    assert!(
+        meter.sent() <= WINDOW + MAX_READ_SIZE as u64,
+        "{}",
+        meter.sent()
+    );
 }
 
 #[tokio::test]
@@ -257,7 +356,9 @@ async fn stalled_session_resumes_reading_on_socket_error() {
             sleep(FLUSH_POLL_INTERVAL).await;
         }
     };
-    timeout(Duration::from_secs(10), keeps_reading).await.expect("still waiting for the backlog");
+    timeout(Duration::from_secs(10), keeps_reading)
+        .await
+        .expect("still waiting for the backlog");
 }
 
 /// tokio runs a woken task with the remaining coop budget of the task that woke it. The runtime gets its own
@@ -275,7 +376,10 @@ fn splice_yields_when_coop_budget_is_exhausted() {
         }));
         // Long enough for the short-read recheck to complete.
         sleep(Duration::from_millis(200)).await;
-        caller.write_all(&test_bytes(4 * MIN_READ_SIZE)).await.unwrap();
+        caller
+            .write_all(&test_bytes(4 * MIN_READ_SIZE))
+            .await
+            .unwrap();
         let mut count = 0;
         while count < 4 * MIN_READ_SIZE {
             count += far.recv_bytes().await.unwrap().unwrap().len();
@@ -283,8 +387,14 @@ fn splice_yields_when_coop_budget_is_exhausted() {
     };
     let (done, is_done) = mpsc::channel();
     thread::spawn(move || {
-        Builder::new_current_thread().enable_all().build().unwrap().block_on(scenario);
+        Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(scenario);
         done.send(())
     });
-    is_done.recv_timeout(Duration::from_secs(20)).expect("the splice never yielded");
+    is_done
+        .recv_timeout(Duration::from_secs(20))
+        .expect("the splice never yielded");
 }

@@ -44,14 +44,18 @@ impl ShortReadGuard {
     /// Creates a guard with one extra read already scheduled, because earlier code may have made a short
     /// read.
     pub(super) fn new() -> Self {
-        Self { timer: Some(Box::pin(sleep(RECHECK_DELAY))), read_since_armed: false }
+        Self {
+            timer: Some(Box::pin(sleep(RECHECK_DELAY))),
+            read_since_armed: false,
+        }
     }
 
     /// Records a read that did not fill its buffer, and schedules one extra read for when the socket goes
     /// idle.
     pub(super) fn record_short_read(&mut self) {
         self.read_since_armed = true;
-        self.timer.get_or_insert_with(|| Box::pin(sleep(RECHECK_DELAY)));
+        self.timer
+            .get_or_insert_with(|| Box::pin(sleep(RECHECK_DELAY)));
     }
 
     /// Waits until the socket is readable or a recheck finds data. Cancel safe.

@@ -52,7 +52,10 @@ impl WebSocketDecoder {
 
     /// Supplies the next chunk. [`next_item`](Self::next_item) must have consumed the previous one.
     pub fn push(&mut self, chunk: BytesMut) {
-        debug_assert!(self.chunk.is_empty(), "next_item must return None before the next push");
+        debug_assert!(
+            self.chunk.is_empty(),
+            "next_item must return None before the next push"
+        );
         self.chunk = chunk;
     }
 
@@ -65,7 +68,8 @@ impl WebSocketDecoder {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        self.decode_next().inspect_err(|error| self.failed = Some(*error))
+        self.decode_next()
+            .inspect_err(|error| self.failed = Some(*error))
     }
 
     fn decode_next(&mut self) -> Result<Option<WebSocketItem>, WebSocketError> {
@@ -73,7 +77,9 @@ impl WebSocketDecoder {
             let frame = match self.frame {
                 Some(frame) => frame,
                 None => {
-                    let Some(frame) = self.read_header()? else { return Ok(None) };
+                    let Some(frame) = self.read_header()? else {
+                        return Ok(None);
+                    };
                     *self.frame.insert(frame)
                 }
             };
@@ -103,7 +109,9 @@ impl WebSocketDecoder {
         if self.chunk.is_empty() {
             return None;
         }
-        let len = usize::try_from(frame.remaining).unwrap_or(usize::MAX).min(self.chunk.len());
+        let len = usize::try_from(frame.remaining)
+            .unwrap_or(usize::MAX)
+            .min(self.chunk.len());
         let mut bytes = self.chunk.split_to(len);
         unmask(&mut bytes, frame.key);
         frame.key.rotate_left(len % 4);
@@ -151,16 +159,29 @@ impl WebSocketDecoder {
             8 => (rest.get_u64(), 0x1_0000),
             _ => (u64::from(second & 0x7f), 0),
         };
-        let key = if masked { rest.get_u32().to_be_bytes() } else { [0; 4] };
+        let key = if masked {
+            rest.get_u32().to_be_bytes()
+        } else {
+            [0; 4]
+        };
         self.partial.clear();
         if remaining < shortest {
             return Err(WebSocketError::NonMinimalLength(remaining));
         }
         let opcode = self.check_fragmentation(opcode, fin, remaining)?;
-        Ok(Some(PartialFrame { opcode, remaining, key }))
+        Ok(Some(PartialFrame {
+            opcode,
+            remaining,
+            key,
+        }))
     }
 
-    fn check_fragmentation(&mut self, opcode: Opcode, fin: bool, len: u64) -> Result<Opcode, WebSocketError> {
+    fn check_fragmentation(
+        &mut self,
+        opcode: Opcode,
+        fin: bool,
+        len: u64,
+    ) -> Result<Opcode, WebSocketError> {
         let before = match (opcode, self.message_len) {
             (Opcode::Close | Opcode::Ping | Opcode::Pong, _) if !fin => {
                 return Err(WebSocketError::ControlFragmented);

@@ -34,16 +34,20 @@ fn message(side: WebSocketSide, opcode: Opcode, payload: &[u8]) -> Vec<u8> {
 
 #[test]
 fn accept_key_matches_rfc_example() {
-    assert_eq!(accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    assert_eq!(
+        accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="),
+        "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+    );
 }
 
 #[test]
 fn all_length_encodings_decode_at_any_chunk_size() {
     for len in [0, 1, 125, 126, 127, 65_535, 65_536, 200_000] {
         let bytes: Vec<u8> = (0..len).map(|i| (i % 251) as u8).collect();
-        for (from, to) in
-            [(WebSocketSide::Client, WebSocketSide::Server), (WebSocketSide::Server, WebSocketSide::Client)]
-        {
+        for (from, to) in [
+            (WebSocketSide::Client, WebSocketSide::Server),
+            (WebSocketSide::Server, WebSocketSide::Client),
+        ] {
             let wire = message(from, Opcode::Binary, &bytes);
             for step in [1, 3, 1000, wire.len()] {
                 assert_eq!(decode(to, &wire, step).unwrap(), (bytes.clone(), vec![]));
@@ -59,7 +63,11 @@ fn control_frames_may_interleave_fragments() {
     wire.extend([0x00, 1, 4]);
     wire.extend(message(WebSocketSide::Server, Opcode::Pong, b""));
     wire.extend([0x80, 2, 5, 6]);
-    wire.extend(message(WebSocketSide::Server, Opcode::Close, &1001u16.to_be_bytes()));
+    wire.extend(message(
+        WebSocketSide::Server,
+        Opcode::Close,
+        &1001u16.to_be_bytes(),
+    ));
     let items = vec![
         WebSocketItem::Ping(b"hi".as_slice().into()),
         WebSocketItem::Pong,
@@ -79,7 +87,12 @@ fn nonzero_mask_is_removed() {
     let plain = b"masked by a proxy";
     let mut wire = vec![0x82, 0x80 | plain.len() as u8];
     wire.extend(key);
-    wire.extend(plain.iter().zip(key.iter().cycle()).map(|(byte, key)| byte ^ key));
+    wire.extend(
+        plain
+            .iter()
+            .zip(key.iter().cycle())
+            .map(|(byte, key)| byte ^ key),
+    );
     for step in [1, 3, 100] {
         assert_eq!(decode(WebSocketSide::Server, &wire, step).unwrap().0, plain);
     }
@@ -95,7 +108,10 @@ fn unsupported_frames_are_rejected() {
         (&[0xc2, 0], E::Reserved(0x40)),
         (&[0x82, 0x80], E::Masked),
         (&[0x82, 126, 0, 125], E::NonMinimalLength(125)),
-        (&[0x82, 127, 0, 0, 0, 0, 0, 0, 0xff, 0xff], E::NonMinimalLength(0xffff)),
+        (
+            &[0x82, 127, 0, 0, 0, 0, 0, 0, 0xff, 0xff],
+            E::NonMinimalLength(0xffff),
+        ),
         (&[0x89, 126, 0, 126], E::ControlTooLong(126)),
         (&[0x09, 0], E::ControlFragmented),
         (&[0x80, 0], E::UnexpectedContinuation),
@@ -103,9 +119,16 @@ fn unsupported_frames_are_rejected() {
         (&too_long, E::TooLong),
     ];
     for (wire, error) in cases {
-        assert_eq!(decode(WebSocketSide::Client, wire, 100), Err(*error), "{wire:?}");
+        assert_eq!(
+            decode(WebSocketSide::Client, wire, 100),
+            Err(*error),
+            "{wire:?}"
+        );
     }
-    assert_eq!(decode(WebSocketSide::Server, &[0x82, 0], 100), Err(E::NotMasked));
+    assert_eq!(
+        decode(WebSocketSide::Server, &[0x82, 0], 100),
+        Err(E::NotMasked)
+    );
 }
 
 #[test]
@@ -115,7 +138,10 @@ fn message_limit_spans_fragments() {
     wire.extend(vec![0; MAX_MESSAGE_LEN as usize]);
     assert!(decode(WebSocketSide::Client, &wire, 1 << 16).is_ok());
     wire.extend([0x80, 1, 0]);
-    assert_eq!(decode(WebSocketSide::Client, &wire, 1 << 16), Err(WebSocketError::TooLong));
+    assert_eq!(
+        decode(WebSocketSide::Client, &wire, 1 << 16),
+        Err(WebSocketError::TooLong)
+    );
 }
 
 proptest! {

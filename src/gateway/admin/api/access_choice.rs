@@ -29,7 +29,8 @@ pub(crate) fn check_access_choice(
     default_host: IpAddr,
 ) -> Result<(), Problem> {
     let host = |exposure: &Exposure<'_>| exposure.listen.map_or(default_host, |listen| listen.ip());
-    let needs_choice = |exposure: &Exposure<'_>| exposure.resource.needs_access_choice(host(exposure));
+    let needs_choice =
+        |exposure: &Exposure<'_>| exposure.resource.needs_access_choice(host(exposure));
     if !needs_choice(&after) || before.as_ref().is_some_and(needs_choice) {
         return Ok(());
     }

@@ -51,22 +51,34 @@ impl<'a> ConfigEditor<'a> {
 
     /// Makes the edit succeed once it is committed.
     pub(crate) const fn deferred(self) -> Self {
-        Self { mode: EditMode::Deferred, ..self }
+        Self {
+            mode: EditMode::Deferred,
+            ..self
+        }
     }
 
     /// Makes the edit fail unless the config is at this revision.
     pub(crate) const fn expecting(self, expected_revision: Option<Revision>) -> Self {
-        Self { expected_revision, ..self }
+        Self {
+            expected_revision,
+            ..self
+        }
     }
 
     /// See [`PortPolicy::is_rollback`].
     pub(crate) const fn for_rollback(self) -> Self {
-        Self { is_rollback: true, ..self }
+        Self {
+            is_rollback: true,
+            ..self
+        }
     }
 
     /// Makes the edit fail if a resource gets no port.
     pub(crate) const fn requiring_ports(self, requires_ports: bool) -> Self {
-        Self { requires_ports, ..self }
+        Self {
+            requires_ports,
+            ..self
+        }
     }
 
     pub(crate) async fn run(self, changes: Changes<'_>) -> Result<EditOutcome, Problem> {
@@ -90,21 +102,36 @@ impl<'a> ConfigEditor<'a> {
             self.check_listen_addresses(&base, &settings)?;
             self.api.check_config_quota(&base, &settings).await?;
             let has_quota = self.actor.0.scope != Scope::All;
-            let ports =
-                PortPolicy { has_quota, is_rollback: self.is_rollback, is_required: self.requires_ports };
-            if let Some((config, entry)) = editor.commit(&base, settings, ports, self.audit_entry()).await? {
+            let ports = PortPolicy {
+                has_quota,
+                is_rollback: self.is_rollback,
+                is_required: self.requires_ports,
+            };
+            if let Some((config, entry)) = editor
+                .commit(&base, settings, ports, self.audit_entry())
+                .await?
+            {
                 self.api.audit.set_provisional_entry(entry);
                 self.api.audit.record_commit();
-                self.api.audit.record_line(audit_writer::revision_line(config.revision()));
+                self.api
+                    .audit
+                    .record_line(audit_writer::revision_line(config.revision()));
                 self.api.audit.record_lines(config.diff_from(&base));
             }
         }
     }
 
     /// Checks the addresses that the change gives to resources. Keeping an address needs no permission.
-    fn check_listen_addresses(&self, base: &SignedConfig, settings: &[Setting]) -> Result<(), Problem> {
+    fn check_listen_addresses(
+        &self,
+        base: &SignedConfig,
+        settings: &[Setting],
+    ) -> Result<(), Problem> {
         for (name, new) in settings.iter().filter_map(Setting::as_resource) {
-            let held = base.resource(name).map(|known| known.listen).unwrap_or_default();
+            let held = base
+                .resource(name)
+                .map(|known| known.listen)
+                .unwrap_or_default();
             if ![held, ListenAddress { port: 0, ..held }].contains(&new.listen) {
                 let context = &self.api.context;
                 check_listen_allowed(
@@ -129,7 +156,10 @@ impl<'a> ConfigEditor<'a> {
 
 impl ScopedApi {
     /// Returns the group's config, with every change that was committed before the call.
-    pub(crate) async fn read_config(&self, group: &GroupRecord) -> Result<Arc<SignedConfig>, Problem> {
+    pub(crate) async fn read_config(
+        &self,
+        group: &GroupRecord,
+    ) -> Result<Arc<SignedConfig>, Problem> {
         let handle = self.context.control.group(group.id);
         if self.store.checked_for_group(group)?.is_shared() {
             handle.refresh().await?;
@@ -138,9 +168,14 @@ impl ScopedApi {
     }
 }
 
-pub(crate) fn check_revision(config: &SignedConfig, expected: Option<Revision>) -> Result<(), Problem> {
+pub(crate) fn check_revision(
+    config: &SignedConfig,
+    expected: Option<Revision>,
+) -> Result<(), Problem> {
     let actual = config.revision();
-    let Some(expected) = expected.filter(|expected| *expected != actual) else { return Ok(()) };
+    let Some(expected) = expected.filter(|expected| *expected != actual) else {
+        return Ok(());
+    };
     let message = format!(
         "revision conflict: expected revision {expected}, but the current revision is {actual}; reload the config and try again"
     );
@@ -153,10 +188,17 @@ pub(crate) fn settings_of_document(
     document: &GroupDocument,
     ingress: &IngressConfig,
 ) -> Vec<Setting> {
-    let deleted = base.resources().filter(|(name, _)| !document.config.resources.contains_key(*name));
-    let mut settings: Vec<_> = deleted.map(|(name, _)| Setting::Resource(name.clone(), None)).collect();
+    let deleted = base
+        .resources()
+        .filter(|(name, _)| !document.config.resources.contains_key(*name));
+    let mut settings: Vec<_> = deleted
+        .map(|(name, _)| Setting::Resource(name.clone(), None))
+        .collect();
     for (name, resource) in &document.config.resources {
-        let named = document.listen.get(name).map(|listen| listen.with_default_host(ingress.host));
+        let named = document
+            .listen
+            .get(name)
+            .map(|listen| listen.with_default_host(ingress.host));
         let named = named.map(|address| ListenAddress::from_local(address, ingress.host));
         let listen = named.unwrap_or_else(|| base.kept_address(name, resource));
         settings.push(Setting::resource(name.clone(), resource.clone(), listen));
@@ -192,10 +234,18 @@ pub(crate) fn check_listen_allowed(
     }
     let (denied, kind, allowed): (_, _, Vec<_>) = if !config.permits_listen_address(address.ip()) {
         let allowed = config.allowed_addresses.iter().chain([&config.host]);
-        (format!("address {}", address.ip()), "addresses", allowed.map(ToString::to_string).collect())
+        (
+            format!("address {}", address.ip()),
+            "addresses",
+            allowed.map(ToString::to_string).collect(),
+        )
     } else if !config.permits_listen_port(address.port()) {
         let allowed = config.allowed_ports.iter().chain([&config.ports]);
-        (format!("port {}", address.port()), "ports", allowed.map(ToString::to_string).collect())
+        (
+            format!("port {}", address.port()),
+            "ports",
+            allowed.map(ToString::to_string).collect(),
+        )
     } else {
         return Ok(());
     };
@@ -203,7 +253,11 @@ pub(crate) fn check_listen_allowed(
         "listen: {denied} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
         allowed.join(", ")
     );
-    Err(Problem::new(Code::PermissionDenied, "listen_denied", message))
+    Err(Problem::new(
+        Code::PermissionDenied,
+        "listen_denied",
+        message,
+    ))
 }
 
 impl From<CommitError> for Problem {
@@ -229,6 +283,9 @@ impl From<CommitError> for Problem {
             | EditError::Unconfirmed { .. } => Code::Unavailable,
         };
         let maybe_applied = matches!(error, EditError::Unconfirmed { .. });
-        Self { maybe_applied, ..Self::new(code, error.reason(), error.to_string()) }
+        Self {
+            maybe_applied,
+            ..Self::new(code, error.reason(), error.to_string())
+        }
     }
 }

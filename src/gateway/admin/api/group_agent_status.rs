@@ -9,7 +9,10 @@ use tokio::task::yield_now;
 use tonic::Code;
 use warren_api::{
     convert, time,
-    v1::{self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth, UsageKind},
+    v1::{
+        self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth,
+        UsageKind,
+    },
 };
 use warren_core::{
     group::{
@@ -18,8 +21,8 @@ use warren_core::{
     },
     id::{AgentId, Name},
     status::{
-        Condition, ConditionKind, ConditionSet, GroupHealth, MemberAssessment, MemberStatus as Status,
-        Severity,
+        Condition, ConditionKind, ConditionSet, GroupHealth, MemberAssessment,
+        MemberStatus as Status, Severity,
         host_usage::{HostUsage, UsageMetric},
     },
 };
@@ -54,7 +57,9 @@ impl ScopedApi {
         if let [group] = groups.as_slice() {
             return Ok(vec![self.load_overview(group.clone()).await?]);
         }
-        Ok(self.build_overviews(groups, &self.store.agents().await?).await)
+        Ok(self
+            .build_overviews(groups, &self.store.agents().await?)
+            .await)
     }
 
     /// Evaluates the health of each group. `all_agents` may include the agents of other groups.
@@ -63,7 +68,8 @@ impl ScopedApi {
         groups: Vec<GroupRecord>,
         all_agents: &[AgentRecord],
     ) -> Vec<GroupOverview> {
-        let mut agents: BTreeMap<_, _> = groups.iter().map(|group| (group.id, Vec::new())).collect();
+        let mut agents: BTreeMap<_, _> =
+            groups.iter().map(|group| (group.id, Vec::new())).collect();
         for agent in all_agents {
             if let Some(group_agents) = agents.get_mut(&agent.group) {
                 group_agents.push(agent.clone());
@@ -81,16 +87,32 @@ impl ScopedApi {
     }
 
     pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {
-        let agents = self.store.checked_for_group(&group)?.agents().list_in_group(group.id).await?;
+        let agents = self
+            .store
+            .checked_for_group(&group)?
+            .agents()
+            .list_in_group(group.id)
+            .await?;
         Ok(self.build_overview(group, agents))
     }
 
     /// Evaluates a group's health, given its enrolled agents.
-    pub(crate) fn build_overview(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> GroupOverview {
+    pub(crate) fn build_overview(
+        &self,
+        group: GroupRecord,
+        agents: Vec<AgentRecord>,
+    ) -> GroupOverview {
         let observed = self.context.registry.observe_group(group.id);
-        self.context.registry.health().set_enrolled_agents(group.id, &agents);
+        self.context
+            .registry
+            .health()
+            .set_enrolled_agents(group.id, &agents);
         self.context.registry.health().set_expected_agents(&group);
-        let health = self.context.registry.health().evaluate_health(group.id, now_ms());
+        let health = self
+            .context
+            .registry
+            .health()
+            .evaluate_health(group.id, now_ms());
         GroupOverview {
             table: self.routing_table(&group),
             group,
@@ -103,7 +125,11 @@ impl ScopedApi {
 
     /// If `problem` says that no agent is connected and the group has none enrolled, returns an error that
     /// asks the user to enroll one. Otherwise returns `problem`.
-    pub(crate) async fn refine_no_agent_error(&self, group: &GroupRecord, problem: Problem) -> Problem {
+    pub(crate) async fn refine_no_agent_error(
+        &self,
+        group: &GroupRecord,
+        problem: Problem,
+    ) -> Problem {
         if problem.reason != NO_AGENT_AVAILABLE {
             return problem;
         }
@@ -142,7 +168,11 @@ impl GroupOverview {
     }
 
     /// Returns an agent's conditions. Revocation and pending approval take precedence over all others.
-    pub(crate) fn agent_conditions(&self, id: AgentId, record: Option<&AgentRecord>) -> Vec<v1::Condition> {
+    pub(crate) fn agent_conditions(
+        &self,
+        id: AgentId,
+        record: Option<&AgentRecord>,
+    ) -> Vec<v1::Condition> {
         let kind = match record {
             Some(record) if record.is_revoked() => ConditionKind::Revoked,
             Some(record) if record.awaits_approval() => ConditionKind::AwaitingApproval,
@@ -159,15 +189,27 @@ impl GroupOverview {
     /// Returns a resource's conditions, and those of its group that stop every resource.
     pub(crate) fn resource_conditions(&self, resource: &Name) -> Vec<v1::Condition> {
         let evaluation = &self.health.evaluation;
-        let mut conditions = evaluation.resources.get(resource).cloned().unwrap_or_default();
-        let of_group = evaluation.conditions.iter().filter(|one| one.kind.severity() == Severity::Critical);
+        let mut conditions = evaluation
+            .resources
+            .get(resource)
+            .cloned()
+            .unwrap_or_default();
+        let of_group = evaluation
+            .conditions
+            .iter()
+            .filter(|one| one.kind.severity() == Severity::Critical);
         conditions.extend(of_group.cloned());
         convert::conditions_to_proto(&conditions)
     }
 
     pub(crate) fn tunnel_count(&self, agent: AgentId) -> u32 {
-        let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
-        member.map_or(0, |member| u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX))
+        let member = self
+            .observed
+            .as_ref()
+            .and_then(|observed| observed.members.get(&agent));
+        member.map_or(0, |member| {
+            u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX)
+        })
     }
 
     /// Returns the gateway URLs that a connected agent has dialed for its tunnels.
@@ -175,15 +217,25 @@ impl GroupOverview {
         if let Some(remote) = self.remote_agent(agent) {
             return remote.gateway_urls.clone();
         }
-        let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
-        let report =
-            member.filter(|member| !member.tunnels.is_empty()).and_then(|member| member.snapshot.as_deref());
-        report.map(|report| report.self_report.gateway_urls.clone()).unwrap_or_default()
+        let member = self
+            .observed
+            .as_ref()
+            .and_then(|observed| observed.members.get(&agent));
+        let report = member
+            .filter(|member| !member.tunnels.is_empty())
+            .and_then(|member| member.snapshot.as_deref());
+        report
+            .map(|report| report.self_report.gateway_urls.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the agent's sessions through all gateways. Those of peer gateways are a second or two old.
     pub(crate) fn session_count(&self, agent: AgentId) -> u32 {
-        self.health.evaluation.usage.get(&agent).map_or(0, |usage| usage.sessions)
+        self.health
+            .evaluation
+            .usage
+            .get(&agent)
+            .map_or(0, |usage| usage.sessions)
     }
 
     /// Returns whether a gateway has ejected the agent from load balancing for `resource`.
@@ -193,16 +245,22 @@ impl GroupOverview {
     }
 
     pub(crate) fn accepts_sessions(&self, agent: AgentId) -> bool {
-        self.agent_health(agent).is_some_and(|health| health.status.is_serving())
+        self.agent_health(agent)
+            .is_some_and(|health| health.status.is_serving())
     }
 
     /// Whether an agent has probed every resource in config revision `revision` or later. Also true for an
     /// agent that does not report its progress.
     pub(crate) fn has_probed_revision(&self, agent: AgentId, revision: Revision) -> bool {
-        let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
+        let member = self
+            .observed
+            .as_ref()
+            .and_then(|observed| observed.members.get(&agent));
         let probed = match self.remote_agent(agent) {
             Some(remote) => remote.probed_revision,
-            None => member.and_then(|member| member.snapshot.as_deref()?.self_report.probed_revision),
+            None => {
+                member.and_then(|member| member.snapshot.as_deref()?.self_report.probed_revision)
+            }
         };
         probed.is_none_or(|probed| probed >= revision)
     }
@@ -226,13 +284,30 @@ impl GroupOverview {
     /// Returns one message for each agent that cannot reach `resource`.
     pub(crate) fn errors_for_resource(&self, resource: &Name) -> Vec<String> {
         // A group may have a thousand resources, so scan its health reports only once.
-        let errors = self
-            .resource_errors
-            .get_or_init(|| self.snapshot().map(collect_resource_errors).unwrap_or_default());
-        let ejections = self.health.evaluation.usage.iter().filter_map(|(id, usage)| {
-            Some(format!("{}: ejected: {}", self.table.members.get(id)?.name, usage.ejected.get(resource)?))
+        let errors = self.resource_errors.get_or_init(|| {
+            self.snapshot()
+                .map(collect_resource_errors)
+                .unwrap_or_default()
         });
-        errors.get(resource).into_iter().flatten().cloned().chain(ejections).collect()
+        let ejections = self
+            .health
+            .evaluation
+            .usage
+            .iter()
+            .filter_map(|(id, usage)| {
+                Some(format!(
+                    "{}: ejected: {}",
+                    self.table.members.get(id)?.name,
+                    usage.ejected.get(resource)?
+                ))
+            });
+        errors
+            .get(resource)
+            .into_iter()
+            .flatten()
+            .cloned()
+            .chain(ejections)
+            .collect()
     }
 
     /// Returns what a peer gateway reports about an agent that is connected only to that gateway.
@@ -248,8 +323,11 @@ impl GroupOverview {
         let view = self.snapshot();
         let health = self.health.evaluation.group;
 
-        let mut members: Vec<_> =
-            self.member_and_enrolled_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
+        let mut members: Vec<_> = self
+            .member_and_enrolled_ids()
+            .into_iter()
+            .map(|id| self.member_to_proto(id))
+            .collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let settings = self.table.config.group_settings();
         GroupStatus {
@@ -259,7 +337,10 @@ impl GroupOverview {
             reason: health.reason.as_str().to_owned(),
             message: health.reason.to_string(),
             since_time: time::from_millis(self.health.since_ms),
-            leader: view.and_then(|view| view.leader).map(|leader| leader.to_string()).unwrap_or_default(),
+            leader: view
+                .and_then(|view| view.leader)
+                .map(|leader| leader.to_string())
+                .unwrap_or_default(),
             revision: self.table.revision,
             quorum: view.is_some_and(|view| view.quorum),
             term: view.map_or(0, |view| view.term),
@@ -278,8 +359,15 @@ impl GroupOverview {
     /// Returns the group's members and the agents that may still join. A revoked agent is included until the
     /// group has removed it.
     fn member_and_enrolled_ids(&self) -> BTreeSet<AgentId> {
-        let enrolled = self.agents.iter().filter(|agent| !agent.is_revoked()).map(|agent| agent.id);
-        let members = self.snapshot().into_iter().flat_map(|view| view.members.keys().copied());
+        let enrolled = self
+            .agents
+            .iter()
+            .filter(|agent| !agent.is_revoked())
+            .map(|agent| agent.id);
+        let members = self
+            .snapshot()
+            .into_iter()
+            .flat_map(|view| view.members.keys().copied());
         enrolled.chain(members).collect()
     }
 
@@ -287,35 +375,53 @@ impl GroupOverview {
         let record = self.agents.iter().find(|agent| agent.id == id);
         let view = self.snapshot();
         let replicated = view.and_then(|view| view.members.get(&id));
-        let connection = self.observed.as_ref().and_then(|observed| observed.members.get(&id));
+        let connection = self
+            .observed
+            .as_ref()
+            .and_then(|observed| observed.members.get(&id));
         let remote = self.remote_agent(id);
-        let report =
-            connection.and_then(|connection| connection.snapshot.as_deref()).filter(|_| remote.is_none());
+        let report = connection
+            .and_then(|connection| connection.snapshot.as_deref())
+            .filter(|_| remote.is_none());
         // Prefer the enrolled name, which lists and commands also use.
         let name = record.map(|record| record.name.to_string());
-        let version =
-            replicated.map(|replicated| replicated.version.clone()).filter(|version| !version.is_empty());
-        let expires =
-            report.map(|report| report.self_report.certificate_expires_s).filter(|&expires| expires > 0);
+        let version = replicated
+            .map(|replicated| replicated.version.clone())
+            .filter(|version| !version.is_empty());
+        let expires = report
+            .map(|report| report.self_report.certificate_expires_s)
+            .filter(|&expires| expires > 0);
         let role = match replicated {
             Some(_) if view.and_then(|view| view.leader) == Some(id) => MemberRole::Leader,
             Some(replicated) if replicated.role == Some(MembershipRole::Voter) => MemberRole::Voter,
-            Some(replicated) if replicated.role == Some(MembershipRole::Learner) => MemberRole::Learner,
+            Some(replicated) if replicated.role == Some(MembershipRole::Learner) => {
+                MemberRole::Learner
+            }
             _ => MemberRole::None,
         };
         let health = self.agent_health(id);
-        let reachability = self.health.evaluation.reachability.get(&id).copied().unwrap_or_default();
+        let reachability = self
+            .health
+            .evaluation
+            .reachability
+            .get(&id)
+            .copied()
+            .unwrap_or_default();
         let status = match record {
             Some(record) => self.agent_status(record),
             None => agent_health_to_proto(health),
         };
-        let metadata = record.map(|record| record.metadata.clone()).unwrap_or_default();
+        let metadata = record
+            .map(|record| record.metadata.clone())
+            .unwrap_or_default();
         GroupMember {
             id: id.to_string(),
             display_name: metadata.display_name,
             external_id: metadata.external_id,
             labels: metadata.labels.into_iter().collect(),
-            name: name.or_else(|| replicated.map(|replicated| replicated.name.clone())).unwrap_or_default(),
+            name: name
+                .or_else(|| replicated.map(|replicated| replicated.name.clone()))
+                .unwrap_or_default(),
             status: status.into(),
             role: role.into(),
             revision: report
@@ -324,28 +430,45 @@ impl GroupOverview {
                 .unwrap_or(0),
             tunnels: self.tunnel_count(id),
             sessions: self.session_count(id),
-            weight: replicated.map_or(DEFAULT_WEIGHT, |replicated| replicated.weight).into(),
+            weight: replicated
+                .map_or(DEFAULT_WEIGHT, |replicated| replicated.weight)
+                .into(),
             certificate_expire_time: expires
                 .or(record.map(|record| record.not_after_s))
                 .and_then(time::from_seconds),
-            version: version.or_else(|| record.map(|record| record.version.clone())).unwrap_or_default(),
+            version: version
+                .or_else(|| record.map(|record| record.version.clone()))
+                .unwrap_or_default(),
             health: replicated.map(|replicated| convert::health_to_proto(&replicated.health)),
-            rtt: connection.and_then(|connection| connection.rtt()).map(time::duration),
+            rtt: connection
+                .and_then(|connection| connection.rtt())
+                .map(time::duration),
             outbound_tcp: report
                 .filter(|_| self.tunnel_count(id) > 0)
                 .map(|report| report.self_report.tcp_stats.clone())
                 .unwrap_or_default(),
             inbound_tcp: Vec::new(),
             gateway_urls: self.gateway_urls(id),
-            problems: view.map(|view| unhealthy_resources(view, id)).unwrap_or_default(),
+            problems: view
+                .map(|view| unhealthy_resources(view, id))
+                .unwrap_or_default(),
             tier: replicated.map_or(0, |replicated| replicated.tier.into()),
-            message: health.map(|health| health.reason.clone()).unwrap_or_default(),
-            since_time: self.health.members_since_ms.get(&id).copied().and_then(time::from_millis),
+            message: health
+                .map(|health| health.reason.clone())
+                .unwrap_or_default(),
+            since_time: self
+                .health
+                .members_since_ms
+                .get(&id)
+                .copied()
+                .and_then(time::from_millis),
             reachable_from: reachability.reachable_from,
             peers_reporting: reachability.peers_reporting,
             conditions: self.agent_conditions(id, record),
             bandwidth: report.and_then(|report| report.self_report.bandwidth.clone()),
-            usage: report.map(|report| usage_to_proto(&report.usage)).unwrap_or_default(),
+            usage: report
+                .map(|report| usage_to_proto(&report.usage))
+                .unwrap_or_default(),
         }
     }
 }
@@ -372,16 +495,29 @@ fn agent_health_to_proto(health: Option<&MemberAssessment>) -> AgentStatus {
 }
 
 fn usage_to_proto(usage: &HostUsage) -> Vec<v1::SystemUsage> {
-    let measured = UsageMetric::ALL.into_iter().filter(|metric| usage.get(*metric).limit > 0);
+    let measured = UsageMetric::ALL
+        .into_iter()
+        .filter(|metric| usage.get(*metric).limit > 0);
     let convert = |metric: UsageMetric| {
-        let v1::Usage { used, limit, status, since_time } = convert::usage_to_proto(usage.get(metric));
+        let v1::Usage {
+            used,
+            limit,
+            status,
+            since_time,
+        } = convert::usage_to_proto(usage.get(metric));
         let kind = match metric {
             UsageMetric::Cpu => UsageKind::Cpu,
             UsageMetric::Memory => UsageKind::Memory,
             UsageMetric::FileDescriptors => UsageKind::Files,
             UsageMetric::Disk => UsageKind::Disk,
         };
-        v1::SystemUsage { kind: kind.into(), used, limit, status, since_time }
+        v1::SystemUsage {
+            kind: kind.into(),
+            used,
+            limit,
+            status,
+            since_time,
+        }
     };
     measured.map(convert).collect()
 }
@@ -404,11 +540,22 @@ fn unhealthy_resources(view: &RoutingTable, id: AgentId) -> Vec<ResourceHealth> 
 fn collect_resource_errors(view: &RoutingTable) -> BTreeMap<Name, Vec<String>> {
     let mut errors = BTreeMap::<_, Vec<_>>::new();
     for ((member, resource), health) in &view.resource_health {
-        let Some(agent) = view.members.get(member).filter(|_| health.status != HealthState::Up) else {
+        let Some(agent) = view
+            .members
+            .get(member)
+            .filter(|_| health.status != HealthState::Up)
+        else {
             continue;
         };
-        let reason = if health.detail.is_empty() { health.status.into_str() } else { &health.detail };
-        errors.entry(resource.clone()).or_default().push(format!("{}: {reason}", agent.name));
+        let reason = if health.detail.is_empty() {
+            health.status.into_str()
+        } else {
+            &health.detail
+        };
+        errors
+            .entry(resource.clone())
+            .or_default()
+            .push(format!("{}: {reason}", agent.name));
     }
     errors
 }

@@ -31,7 +31,12 @@ pub(crate) async fn summarize_groups(
     groups: Vec<GroupRecord>,
 ) -> Result<Vec<GroupSummary>, Problem> {
     if groups.len() <= MAX_FRESHLY_EVALUATED_GROUPS {
-        return Ok(api.load_overviews(groups).await?.iter().map(GroupSummary::from).collect());
+        return Ok(api
+            .load_overviews(groups)
+            .await?
+            .iter()
+            .map(GroupSummary::from)
+            .collect());
     }
     let all_agents = api.store.agents().await?;
     let mut counts = BTreeMap::<_, (u32, usize)>::new();
@@ -45,19 +50,37 @@ pub(crate) async fn summarize_groups(
     let now_ms = now_ms();
     for group in groups {
         let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
-        match api.context.registry.health().cached_group_health(group.id, enrolled, now_ms) {
-            Some(health) => summaries.push(GroupSummary { group, health, agents }),
+        match api
+            .context
+            .registry
+            .health()
+            .cached_group_health(group.id, enrolled, now_ms)
+        {
+            Some(health) => summaries.push(GroupSummary {
+                group,
+                health,
+                agents,
+            }),
             None => stale.push(group),
         }
     }
-    summaries.extend(api.build_overviews(stale, &all_agents).await.iter().map(GroupSummary::from));
+    summaries.extend(
+        api.build_overviews(stale, &all_agents)
+            .await
+            .iter()
+            .map(GroupSummary::from),
+    );
     Ok(summaries)
 }
 
 impl From<&GroupOverview> for GroupSummary {
     fn from(overview: &GroupOverview) -> Self {
         let agents = count_u32(overview.agents.iter().filter(|agent| !agent.is_revoked()));
-        Self { group: overview.group.clone(), health: overview.health.evaluation.summary(), agents }
+        Self {
+            group: overview.group.clone(),
+            health: overview.health.evaluation.summary(),
+            agents,
+        }
     }
 }
 
@@ -67,11 +90,23 @@ impl GroupSummary {
     }
 
     pub(crate) fn to_proto(&self) -> Group {
-        let Self { group, health: HealthSummary { group: health, online_agents }, agents } = self;
+        let Self {
+            group,
+            health:
+                HealthSummary {
+                    group: health,
+                    online_agents,
+                },
+            agents,
+        } = self;
         Group {
             id: group.id.to_string(),
             name: group.name.to_string(),
-            customer: group.customer.as_ref().map(|customer| customer.name.to_string()).unwrap_or_default(),
+            customer: group
+                .customer
+                .as_ref()
+                .map(|customer| customer.name.to_string())
+                .unwrap_or_default(),
             create_time: time::from_seconds(group.created_s),
             state: group_health_to_proto(health.status).into(),
             agents: *agents,

@@ -46,7 +46,10 @@ pub(crate) fn decode_page_token(token: &str) -> Result<String, Problem> {
     if token.is_empty() {
         return Ok(String::new());
     }
-    let text = URL_SAFE_NO_PAD.decode(token).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let text = URL_SAFE_NO_PAD
+        .decode(token)
+        .ok()
+        .and_then(|bytes| String::from_utf8(bytes).ok());
     text.and_then(|text| text.strip_prefix(TOKEN_PREFIX).map(str::to_owned))
         .ok_or_else(validate::invalid_page_token)
 }
@@ -57,12 +60,24 @@ pub(crate) fn count_u32(all: impl IntoIterator) -> u32 {
 
 /// Returns the sort key for a group label. Groups without a customer sort first.
 pub(crate) fn group_label_sort_key(label: &str) -> String {
-    if label.contains('/') { label.to_owned() } else { format!("/{label}") }
+    if label.contains('/') {
+        label.to_owned()
+    } else {
+        format!("/{label}")
+    }
 }
 
 /// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_sort_key`] of the group's label.
 pub(crate) fn group_sort_key(group: &GroupRecord) -> String {
-    [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
+    [
+        group
+            .customer
+            .as_ref()
+            .map_or("", |customer| customer.name.as_str()),
+        "/",
+        group.name.as_str(),
+    ]
+    .concat()
 }
 
 /// Returns a key that sorts by customer, group and name. A comma sorts before every character of a name.
@@ -72,7 +87,10 @@ pub(crate) fn scoped_name_sort_key(scope: &Scope, name: &Name) -> String {
         Scope::Customer(customer) => (Some(customer), ""),
         Scope::Group(group) => (group.customer.as_ref(), group.name.as_str()),
     };
-    format!("{},{group},{name}", customer.map_or("", |customer| customer.name.as_str()))
+    format!(
+        "{},{group},{name}",
+        customer.map_or("", |customer| customer.name.as_str())
+    )
 }
 
 #[cfg(test)]
@@ -81,16 +99,27 @@ mod tests {
 
     #[test]
     fn pagination_is_stable_under_inserts_and_deletes() {
-        let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let list = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<Vec<_>>()
+        };
         let mut first = list(&["b", "acme/a", "c", "a"]);
         let next = paginate(&mut first, 2, "", |name| group_label_sort_key(name)).unwrap();
-        assert_eq!((first, decode_page_token(&next).unwrap().as_str()), (list(&["a", "b"]), "/b"));
+        assert_eq!(
+            (first, decode_page_token(&next).unwrap().as_str()),
+            (list(&["a", "b"]), "/b")
+        );
         // `b` was deleted, and `aa` was inserted before it.
         let mut second = list(&["acme/a", "c", "aa", "a"]);
         let next = paginate(&mut second, 2, &next, |name| group_label_sort_key(name)).unwrap();
         assert_eq!((second, next.as_str()), (list(&["c", "acme/a"]), ""));
         let mut all = list(&["b", "a"]);
-        assert_eq!(paginate(&mut all, 0, "", |name| group_label_sort_key(name)).unwrap(), "");
+        assert_eq!(
+            paginate(&mut all, 0, "", |name| group_label_sort_key(name)).unwrap(),
+            ""
+        );
         assert_eq!(all, list(&["a", "b"]));
     }
 }

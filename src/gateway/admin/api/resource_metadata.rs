@@ -22,11 +22,17 @@ pub(crate) struct ResourceMetadata {
 
 impl ResourceMetadata {
     pub(super) fn new(by_group: BTreeMap<GroupId, BTreeMap<Name, Metadata>>) -> Self {
-        Self { by_group, empty: Metadata::default() }
+        Self {
+            by_group,
+            empty: Metadata::default(),
+        }
     }
 
     pub(crate) fn get(&self, group: GroupId, resource: &Name) -> &Metadata {
-        self.by_group.get(&group).and_then(|all| all.get(resource)).unwrap_or(&self.empty)
+        self.by_group
+            .get(&group)
+            .and_then(|all| all.get(resource))
+            .unwrap_or(&self.empty)
     }
 }
 
@@ -37,12 +43,27 @@ pub(crate) async fn check_resource_metadata(
     name: &Name,
     update: &MetadataUpdate,
 ) -> Result<(), Problem> {
-    let mut all = api.store.checked_for_group(group)?.resource_metadata().list_in_group(group.id).await?;
-    let id = all.remove(name).unwrap_or_default().updated(update)?.external_id;
-    if let Some((holder, _)) = all.iter().find(|(_, other)| !id.is_empty() && other.external_id == id)
+    let mut all = api
+        .store
+        .checked_for_group(group)?
+        .resource_metadata()
+        .list_in_group(group.id)
+        .await?;
+    let id = all
+        .remove(name)
+        .unwrap_or_default()
+        .updated(update)?
+        .external_id;
+    if let Some((holder, _)) = all
+        .iter()
+        .find(|(_, other)| !id.is_empty() && other.external_id == id)
         && api.routing_table(group).resources.contains_key(holder)
     {
-        return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() }.into());
+        return Err(StoreError::ExternalIdInUse {
+            what: "resource",
+            name: holder.to_string(),
+        }
+        .into());
     }
     Ok(())
 }

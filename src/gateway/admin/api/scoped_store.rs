@@ -13,8 +13,8 @@ use warren_core::{
 use warren_proxy::sessions::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
-    GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Store, TokenRecord, UserRecord,
-    WebhookRecord,
+    GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Store, TokenRecord,
+    UserRecord, WebhookRecord,
 };
 
 use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
@@ -29,7 +29,11 @@ pub(crate) struct ScopedStore {
 
 impl ScopedStore {
     pub(crate) fn new(context: &AdminContext, scope: Scope) -> Self {
-        Self { store: context.store.clone(), sessions: context.sessions.clone(), scope }
+        Self {
+            store: context.store.clone(),
+            sessions: context.sessions.clone(),
+            scope,
+        }
     }
 
     /// The user's scope.
@@ -44,7 +48,10 @@ impl ScopedStore {
             return Ok(&self.store);
         }
         // Unreachable for handlers that got their records from this type.
-        Err(Problem::not_found("scope", &owner.label().unwrap_or_default()))
+        Err(Problem::not_found(
+            "scope",
+            &owner.label().unwrap_or_default(),
+        ))
     }
 
     /// Like [`Self::checked_for_scope`], for records that belong to `group`.
@@ -65,12 +72,22 @@ impl ScopedStore {
     }
 
     pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
-        Ok(self.store.groups().get(id).await?.filter(|group| self.scope.contains_group(group)))
+        Ok(self
+            .store
+            .groups()
+            .get(id)
+            .await?
+            .filter(|group| self.scope.contains_group(group)))
     }
 
     /// Returns the metadata of the resources of those `groups` that are in the scope.
-    pub(crate) async fn resource_metadata(&self, groups: &[GroupRecord]) -> Result<ResourceMetadata> {
-        let visible = groups.iter().filter(|group| self.scope.contains_group(group));
+    pub(crate) async fn resource_metadata(
+        &self,
+        groups: &[GroupRecord],
+    ) -> Result<ResourceMetadata> {
+        let visible = groups
+            .iter()
+            .filter(|group| self.scope.contains_group(group));
         let ids = visible.map(|group| group.id).collect::<BTreeSet<_>>();
         let rows = self.store.resource_metadata();
         let mut all = match ids.first() {
@@ -84,12 +101,20 @@ impl ScopedStore {
     /// Lists the agents of all groups in the scope.
     pub(crate) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
         let agents = self.store.agents().list().await?;
-        let Some(groups) = self.visible_group_ids().await? else { return Ok(agents) };
-        Ok(agents.iter().filter(|agent| groups.contains(&agent.group)).cloned().collect())
+        let Some(groups) = self.visible_group_ids().await? else {
+            return Ok(agents);
+        };
+        Ok(agents
+            .iter()
+            .filter(|agent| groups.contains(&agent.group))
+            .cloned()
+            .collect())
     }
 
     pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
-        let Some(agent) = self.store.agents().get(id).await? else { return Ok(None) };
+        let Some(agent) = self.store.agents().get(id).await? else {
+            return Ok(None);
+        };
         Ok(self.contains_group(agent.group).await?.then_some(agent))
     }
 
@@ -103,7 +128,9 @@ impl ScopedStore {
     }
 
     pub(crate) async fn token(&self, id: TokenId) -> Result<Option<TokenRecord>> {
-        let Some(token) = self.store.tokens().get(id).await? else { return Ok(None) };
+        let Some(token) = self.store.tokens().get(id).await? else {
+            return Ok(None);
+        };
         Ok(self.contains_group(token.group).await?.then_some(token))
     }
 
@@ -121,7 +148,12 @@ impl ScopedStore {
 
     /// Returns the locks that this gateway enforces. One that another gateway has just removed may still be among them.
     pub(crate) async fn locks_in_effect(&self) -> Result<Vec<LockRecord>> {
-        Ok(self.filter_locks(self.store.locks().list_in_effect(self.scope.tenant()).await?))
+        Ok(self.filter_locks(
+            self.store
+                .locks()
+                .list_in_effect(self.scope.tenant())
+                .await?,
+        ))
     }
 
     pub(crate) async fn stored_locks(&self) -> Result<Vec<LockRecord>> {
@@ -148,17 +180,30 @@ impl ScopedStore {
     }
 
     pub(crate) async fn webhook(&self, id: WebhookId) -> Result<Option<WebhookRecord>> {
-        Ok(self.store.webhooks().get(id).await?.filter(|webhook| self.scope.contains(&webhook.scope())))
+        Ok(self
+            .store
+            .webhooks()
+            .get(id)
+            .await?
+            .filter(|webhook| self.scope.contains(&webhook.scope())))
     }
 
     pub(crate) async fn lifecycle_events(&self, filter: EventFilter) -> Result<Vec<EventRecord>> {
-        self.store.lifecycle_events().list(&EventFilter { scope: self.scope.clone(), ..filter }).await
+        self.store
+            .lifecycle_events()
+            .list(&EventFilter {
+                scope: self.scope.clone(),
+                ..filter
+            })
+            .await
     }
 
     /// Lists the callers whose ID or unqualified name is `text`.
     pub(crate) async fn callers_by_id_or_name(&self, text: &str) -> Result<Vec<CallerRecord>> {
         // Every ID is also a valid name.
-        let Ok(text) = text.parse() else { return Ok(Vec::new()) };
+        let Ok(text) = text.parse() else {
+            return Ok(Vec::new());
+        };
         let mut callers = self.store.callers().list_by_id_or_name(&text).await?;
         callers.retain(|caller| self.scope.contains(&caller.scope));
         Ok(callers)
@@ -167,14 +212,25 @@ impl ScopedStore {
     /// Queries the audit log within the scope. Actions by users outside the scope are included, but without
     /// their IDs and addresses.
     pub(crate) async fn query_audit_log(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
-        let mut entries =
-            self.store.audit_log().query(&AuditFilter { scope: self.scope.clone(), ..filter }).await?;
+        let mut entries = self
+            .store
+            .audit_log()
+            .query(&AuditFilter {
+                scope: self.scope.clone(),
+                ..filter
+            })
+            .await?;
         if let Some(scope_label) = self.scope.label() {
             let is_in_scope = |actor: &str| {
                 actor.starts_with(&format!("{scope_label}/"))
-                    || ["agent ", "token "].iter().any(|kind| actor.starts_with(kind))
+                    || ["agent ", "token "]
+                        .iter()
+                        .any(|kind| actor.starts_with(kind))
             };
-            for entry in entries.iter_mut().filter(|entry| !is_in_scope(&entry.actor)) {
+            for entry in entries
+                .iter_mut()
+                .filter(|entry| !is_in_scope(&entry.actor))
+            {
                 entry.actor_id.clear();
                 entry.address.clear();
             }
@@ -188,8 +244,14 @@ impl ScopedStore {
     }
 
     /// Returns this gateway's sessions that match `filter`, and the total number of open ones.
-    pub(crate) async fn sessions(&self, filter: SessionFilter) -> Result<(Vec<SessionRecord>, usize)> {
-        let filter = SessionFilter { within: self.visible_group_ids().await?, ..filter };
+    pub(crate) async fn sessions(
+        &self,
+        filter: SessionFilter,
+    ) -> Result<(Vec<SessionRecord>, usize)> {
+        let filter = SessionFilter {
+            within: self.visible_group_ids().await?,
+            ..filter
+        };
         Ok(self.search_sessions(&filter).await)
     }
 
@@ -205,7 +267,10 @@ impl ScopedStore {
 
     /// Counts the sessions in the scope that match a filter with a `count_interval_s`.
     pub(crate) async fn session_counts(&self, filter: SessionFilter) -> Result<SessionCounts> {
-        let filter = SessionFilter { within: self.visible_group_ids().await?, ..filter };
+        let filter = SessionFilter {
+            within: self.visible_group_ids().await?,
+            ..filter
+        };
         let mut search = self.sessions.search(&filter);
         while search.step() {
             yield_now().await;
@@ -228,12 +293,23 @@ impl ScopedStore {
 
     pub(crate) async fn session_by_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
         // Take the newest. A trace has several records if a peer gateway retried the session.
-        let filter = SessionFilter { trace: Some(trace), ended: true, limit: 1, ..Default::default() };
-        self.session_if_in_scope(self.search_sessions(&filter).await.0.pop()).await
+        let filter = SessionFilter {
+            trace: Some(trace),
+            ended: true,
+            limit: 1,
+            ..Default::default()
+        };
+        self.session_if_in_scope(self.search_sessions(&filter).await.0.pop())
+            .await
     }
 
-    async fn session_if_in_scope(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {
-        let Some(session) = session else { return Ok(None) };
+    async fn session_if_in_scope(
+        &self,
+        session: Option<SessionRecord>,
+    ) -> Result<Option<SessionRecord>> {
+        let Some(session) = session else {
+            return Ok(None);
+        };
         Ok(self.contains_group(session.group).await?.then_some(session))
     }
 
@@ -246,9 +322,13 @@ impl ScopedStore {
     async fn visible_group_ids(&self) -> Result<Option<BTreeSet<GroupId>>> {
         match self.scope {
             Scope::All => Ok(None),
-            Scope::Customer(_) | Scope::Group(_) => {
-                Ok(Some(self.groups().await?.into_iter().map(|group| group.id).collect()))
-            }
+            Scope::Customer(_) | Scope::Group(_) => Ok(Some(
+                self.groups()
+                    .await?
+                    .into_iter()
+                    .map(|group| group.id)
+                    .collect(),
+            )),
         }
     }
 }

@@ -17,12 +17,18 @@ pub(crate) struct ScopedTraffic<'a> {
 
 impl<'a> ScopedTraffic<'a> {
     pub(super) fn new(sessions: &'a SessionLog, scope: &'a Scope) -> Self {
-        Self { history: sessions.traffic().read(), sessions, scope }
+        Self {
+            history: sessions.traffic().read(),
+            sessions,
+            scope,
+        }
     }
 
     /// Returns a group's history, or `None` if it has none or is outside the scope.
     pub(crate) fn group(&self, group: &GroupRecord) -> Option<&GroupHistory> {
-        self.history.group(group.id).filter(|_| *self.scope == Scope::All || self.scope.contains_group(group))
+        self.history
+            .group(group.id)
+            .filter(|_| *self.scope == Scope::All || self.scope.contains_group(group))
     }
 
     /// Returns the traffic of all groups together, if the scope is global.
@@ -32,7 +38,10 @@ impl<'a> ScopedTraffic<'a> {
 
     /// Returns the rejections of callers that named no known resource, if the scope is global.
     pub(crate) fn failures_without_group(&self) -> &[RecentFailure] {
-        let history = self.history.group(NO_GROUP).filter(|_| *self.scope == Scope::All);
+        let history = self
+            .history
+            .group(NO_GROUP)
+            .filter(|_| *self.scope == Scope::All);
         history.map(GroupHistory::failures).unwrap_or_default()
     }
 

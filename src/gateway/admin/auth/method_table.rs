@@ -48,48 +48,78 @@ pub(crate) static METHODS: [MethodSpec; 81] = [
     viewer_method("Groups/List").with_fanout(),
     viewer_method("Groups/Get").routed_by(RoutingTarget::Group),
     // With group scope, a user could probe the external IDs of the customer's other groups.
-    operator_method("Groups/Update").with_min_scope(ScopeLevel::Customer).routed_by(RoutingTarget::Group),
-    admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer).removing_access(),
+    operator_method("Groups/Update")
+        .with_min_scope(ScopeLevel::Customer)
+        .routed_by(RoutingTarget::Group),
+    admin_method("Groups/Delete")
+        .with_min_scope(ScopeLevel::Customer)
+        .removing_access(),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
     admin_method("Groups/Recover").routed_by(RoutingTarget::Group),
     operator_method("Groups/Rebalance").with_session_fanout(),
-    viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
+    viewer_method("Agents/List")
+        .routed_by(RoutingTarget::Group)
+        .with_fanout(),
     viewer_method("Agents/Get").routed_by(RoutingTarget::ConnectedAgent),
     operator_method("Agents/Update").routed_by(RoutingTarget::ConnectedAgent),
     operator_method("Agents/SetAdminState").routed_by(RoutingTarget::Agent),
     operator_method("Agents/SetWeight").routed_by(RoutingTarget::Agent),
     operator_method("Agents/SetTier").routed_by(RoutingTarget::Agent),
-    operator_method("Agents/GetLog").routed_by(RoutingTarget::ConnectedAgent).read_only(),
+    operator_method("Agents/GetLog")
+        .routed_by(RoutingTarget::ConnectedAgent)
+        .read_only(),
     operator_method("Agents/Drill").with_fanout(),
     admin_method("Agents/Approve"),
     admin_method("Agents/ClearClone"),
-    admin_method("Agents/Revoke").routed_by(RoutingTarget::Agent).removing_access(),
+    admin_method("Agents/Revoke")
+        .routed_by(RoutingTarget::Agent)
+        .removing_access(),
     operator_method("Resources/Create").routed_by(RoutingTarget::Group),
     viewer_method("Resources/List").routed_by(RoutingTarget::Group),
     viewer_method("Resources/Get").routed_by(RoutingTarget::Group),
-    operator_method("Resources/Update").routed_by(RoutingTarget::Group).counting_sessions(),
-    operator_method("Resources/Delete").routed_by(RoutingTarget::Group).removing_access(),
-    operator_method("Resources/Test").routed_by(RoutingTarget::Group).read_only(),
+    operator_method("Resources/Update")
+        .routed_by(RoutingTarget::Group)
+        .counting_sessions(),
+    operator_method("Resources/Delete")
+        .routed_by(RoutingTarget::Group)
+        .removing_access(),
+    operator_method("Resources/Test")
+        .routed_by(RoutingTarget::Group)
+        .read_only(),
     admin_method("Tokens/Create"),
     viewer_method("Tokens/List"),
     admin_method("Tokens/Rotate").removing_access(),
     admin_method("Tokens/Revoke").removing_access(),
     viewer_method("Config/Get").routed_by(RoutingTarget::Group),
-    operator_method("Config/Set").routed_by(RoutingTarget::Group).counting_sessions(),
-    operator_method("Config/Validate").routed_by(RoutingTarget::Group).read_only(),
+    operator_method("Config/Set")
+        .routed_by(RoutingTarget::Group)
+        .counting_sessions(),
+    operator_method("Config/Validate")
+        .routed_by(RoutingTarget::Group)
+        .read_only(),
     viewer_method("Config/GetHistory").routed_by(RoutingTarget::Group),
-    operator_method("Config/Rollback").routed_by(RoutingTarget::Group).counting_sessions(),
+    operator_method("Config/Rollback")
+        .routed_by(RoutingTarget::Group)
+        .counting_sessions(),
     // Each change in a document also needs the permission of the method that makes it on its own.
-    operator_method("Config/Apply").with_min_scope(ScopeLevel::Customer).counting_sessions(),
+    operator_method("Config/Apply")
+        .with_min_scope(ScopeLevel::Customer)
+        .counting_sessions(),
     viewer_method("Sessions/List").with_session_fanout(),
     viewer_method("Sessions/Get").with_session_fanout(),
-    operator_method("Sessions/Terminate").with_session_fanout().removing_access(),
-    operator_method("Sessions/BatchTerminate").with_session_fanout().removing_access(),
+    operator_method("Sessions/Terminate")
+        .with_session_fanout()
+        .removing_access(),
+    operator_method("Sessions/BatchTerminate")
+        .with_session_fanout()
+        .removing_access(),
     viewer_method("Traffic/GetOverview").with_session_fanout(),
     viewer_method("Traffic/GetGroup").with_session_fanout(),
     viewer_method("Traffic/GetTopology").with_fanout(),
     viewer_method("Traffic/GetCurrent").with_session_fanout(),
-    viewer_method("Gateways/List").with_min_scope(ScopeLevel::All).with_fanout(),
+    viewer_method("Gateways/List")
+        .with_min_scope(ScopeLevel::All)
+        .with_fanout(),
     admin_method("Users/Create"),
     viewer_method("Users/List"),
     viewer_method("Users/Get"),
@@ -108,18 +138,28 @@ pub(crate) static METHODS: [MethodSpec; 81] = [
     operator_method("Locks/Delete"),
     operator_method("Secrets/Set").routed_by(RoutingTarget::Group),
     viewer_method("Secrets/List").routed_by(RoutingTarget::Group),
-    operator_method("Secrets/Delete").routed_by(RoutingTarget::Group).removing_access(),
+    operator_method("Secrets/Delete")
+        .routed_by(RoutingTarget::Group)
+        .removing_access(),
     viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
     admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
     admin_method("Webhooks/Create").with_min_scope(ScopeLevel::Customer),
     // A URL may contain a secret, so even reading takes an admin.
-    admin_method("Webhooks/List").with_min_scope(ScopeLevel::Customer).read_only(),
-    admin_method("Webhooks/Get").with_min_scope(ScopeLevel::Customer).read_only(),
+    admin_method("Webhooks/List")
+        .with_min_scope(ScopeLevel::Customer)
+        .read_only(),
+    admin_method("Webhooks/Get")
+        .with_min_scope(ScopeLevel::Customer)
+        .read_only(),
     admin_method("Webhooks/Update").with_min_scope(ScopeLevel::Customer),
-    admin_method("Webhooks/Delete").with_min_scope(ScopeLevel::Customer).removing_access(),
+    admin_method("Webhooks/Delete")
+        .with_min_scope(ScopeLevel::Customer)
+        .removing_access(),
     admin_method("Webhooks/Rotate").with_min_scope(ScopeLevel::Customer),
     admin_method("Webhooks/Test").with_min_scope(ScopeLevel::Customer),
-    admin_method("Webhooks/ListDeliveries").with_min_scope(ScopeLevel::Customer).read_only(),
+    admin_method("Webhooks/ListDeliveries")
+        .with_min_scope(ScopeLevel::Customer)
+        .read_only(),
     admin_method("Webhooks/RetryDelivery").with_min_scope(ScopeLevel::Customer),
     viewer_method("LifecycleEvents/List"),
     viewer_method("Audit/List"),
@@ -144,11 +184,19 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
 }
 
 const fn operator_method(method: &'static str) -> MethodSpec {
-    MethodSpec { min_role: UserRole::Operator, is_mutating: true, ..viewer_method(method) }
+    MethodSpec {
+        min_role: UserRole::Operator,
+        is_mutating: true,
+        ..viewer_method(method)
+    }
 }
 
 const fn admin_method(method: &'static str) -> MethodSpec {
-    MethodSpec { min_role: UserRole::Admin, is_mutating: true, ..viewer_method(method) }
+    MethodSpec {
+        min_role: UserRole::Admin,
+        is_mutating: true,
+        ..viewer_method(method)
+    }
 }
 
 impl MethodSpec {
@@ -158,36 +206,61 @@ impl MethodSpec {
 
     /// Marks a method as read-only even though it needs more than the viewer role.
     const fn read_only(self) -> Self {
-        Self { is_mutating: false, ..self }
+        Self {
+            is_mutating: false,
+            ..self
+        }
     }
 
     const fn routed_by(self, target: RoutingTarget) -> Self {
-        Self { target: Some(target), ..self }
+        Self {
+            target: Some(target),
+            ..self
+        }
     }
 
     const fn with_session_fanout(self) -> Self {
-        Self { concerns_sessions: true, ..self.with_fanout() }
+        Self {
+            concerns_sessions: true,
+            ..self.with_fanout()
+        }
     }
 
     const fn counting_sessions(self) -> Self {
-        Self { counts_sessions: true, ..self }
+        Self {
+            counts_sessions: true,
+            ..self
+        }
     }
 
     const fn removing_access(self) -> Self {
-        Self { removes_access: true, ..self }
+        Self {
+            removes_access: true,
+            ..self
+        }
     }
 
     pub(crate) const fn with_reserve_if(self, has_reserve: bool) -> Self {
-        Self { removes_access: self.removes_access && has_reserve, ..self }
+        Self {
+            removes_access: self.removes_access && has_reserve,
+            ..self
+        }
     }
 
     const fn with_fanout(self) -> Self {
-        Self { fans_out: true, ..self }
+        Self {
+            fans_out: true,
+            ..self
+        }
     }
 
     /// Returns the reason why `user` may not call this method, or `None` if the user may.
     pub(crate) fn denial_reason(&self, user: &UserRecord) -> Option<String> {
-        let Self { min_role, min_scope, .. } = self;
+        let Self {
+            min_role,
+            min_scope,
+            ..
+        } = self;
         let action = self.audit_action();
         let name = user.label();
         if user.role < *min_role {
@@ -235,7 +308,10 @@ mod tests {
         for line in fs::read_to_string(file).unwrap().lines().map(str::trim) {
             if let Some(rest) = line.strip_prefix("service ") {
                 service = rest.trim_end_matches([' ', '{']).to_owned();
-            } else if let Some((name, _)) = line.strip_prefix("rpc ").and_then(|rest| rest.split_once('(')) {
+            } else if let Some((name, _)) = line
+                .strip_prefix("rpc ")
+                .and_then(|rest| rest.split_once('('))
+            {
                 declared.insert(format!("{service}/{name}"));
             }
         }
@@ -247,20 +323,57 @@ mod tests {
     fn methods_have_expected_role_and_routing() {
         for (method, role, target, fans_out) in [
             ("Groups/List", UserRole::Viewer, None, true),
-            ("Groups/GetStatus", UserRole::Viewer, Some(RoutingTarget::Group), false),
+            (
+                "Groups/GetStatus",
+                UserRole::Viewer,
+                Some(RoutingTarget::Group),
+                false,
+            ),
             ("Groups/Delete", UserRole::Admin, None, false),
-            ("Config/Get", UserRole::Viewer, Some(RoutingTarget::Group), false),
-            ("Config/Rollback", UserRole::Operator, Some(RoutingTarget::Group), false),
-            ("Agents/List", UserRole::Viewer, Some(RoutingTarget::Group), true),
-            ("Agents/SetTier", UserRole::Operator, Some(RoutingTarget::Agent), false),
-            ("Agents/Revoke", UserRole::Admin, Some(RoutingTarget::Agent), false),
+            (
+                "Config/Get",
+                UserRole::Viewer,
+                Some(RoutingTarget::Group),
+                false,
+            ),
+            (
+                "Config/Rollback",
+                UserRole::Operator,
+                Some(RoutingTarget::Group),
+                false,
+            ),
+            (
+                "Agents/List",
+                UserRole::Viewer,
+                Some(RoutingTarget::Group),
+                true,
+            ),
+            (
+                "Agents/SetTier",
+                UserRole::Operator,
+                Some(RoutingTarget::Agent),
+                false,
+            ),
+            (
+                "Agents/Revoke",
+                UserRole::Admin,
+                Some(RoutingTarget::Agent),
+                false,
+            ),
             ("Tokens/Create", UserRole::Admin, None, false),
             ("Users/Renew", UserRole::Admin, None, false),
         ] {
             let spec = find_spec(method).unwrap();
-            assert_eq!((spec.min_role, spec.target, spec.fans_out), (role, target, fans_out), "{method}");
+            assert_eq!(
+                (spec.min_role, spec.target, spec.fans_out),
+                (role, target, fans_out),
+                "{method}"
+            );
         }
-        assert_eq!(find_spec("Agents/SetAdminState").unwrap().audit_action(), "agents.set-admin-state");
+        assert_eq!(
+            find_spec("Agents/SetAdminState").unwrap().audit_action(),
+            "agents.set-admin-state"
+        );
         for method in ["", "Brand/New", "Groups/", "Groups/list"] {
             assert_eq!(find_spec(method), None, "{method}");
         }

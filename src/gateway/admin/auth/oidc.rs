@@ -84,7 +84,9 @@ pub(crate) fn sign_in_url(config: Option<&OidcConfig>, url: Option<&PublicUrl>) 
 
 pub(crate) fn router(api_state: &ApiState) -> Router {
     let config = &api_state.context.config;
-    let (Some(oidc), Some(url)) = (&config.oidc, &config.public_url) else { return Router::new() };
+    let (Some(oidc), Some(url)) = (&config.oidc, &config.public_url) else {
+        return Router::new();
+    };
     let provider = Arc::new(OidcClient::new(oidc.clone()));
     let exchanges = Arc::new(ExchangeQueue::new());
     let sso = SsoService {
@@ -116,10 +118,16 @@ async fn start_sign_in(
     Query(query): Query<SignInQuery>,
 ) -> Response {
     let attempt = SignInAttempt::new().returning_to(&query.page);
-    match sso.provider.authorization_url(&attempt, &sso.redirect_uri).await {
+    match sso
+        .provider
+        .authorization_url(&attempt, &sso.redirect_uri)
+        .await
+    {
         Ok(url) => {
-            let cookies =
-                attempt.start_cookie_values(&headers).into_iter().map(|cookie| (SET_COOKIE, cookie));
+            let cookies = attempt
+                .start_cookie_values(&headers)
+                .into_iter()
+                .map(|cookie| (SET_COOKIE, cookie));
             let headers = [
                 (LOCATION, url),
                 (CACHE_CONTROL, "no-store".to_owned()),
@@ -138,10 +146,13 @@ async fn handle_callback(
     Query(query): Query<CallbackQuery>,
 ) -> Response {
     // Check `state` before trusting or displaying anything else in the query.
-    let attempt =
-        SignInAttempt::from_cookies(&headers).into_iter().find(|attempt| attempt.matches_state(&query.state));
+    let attempt = SignInAttempt::from_cookies(&headers)
+        .into_iter()
+        .find(|attempt| attempt.matches_state(&query.state));
     // Any site can send the browser here, so only the attempt's own callback may end it.
-    let clear_cookie = attempt.as_ref().map(|attempt| [(SET_COOKIE, attempt.clear_cookie_value())]);
+    let clear_cookie = attempt
+        .as_ref()
+        .map(|attempt| [(SET_COOKIE, attempt.clear_cookie_value())]);
     let page = attempt.as_ref().map_or("", SignInAttempt::page).to_owned();
     let sign_in = Box::pin(sso.sign_in(&client, attempt, query));
     let signed_in = with_client_address(client.address, sign_in).await;
@@ -151,7 +162,11 @@ async fn handle_callback(
         Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error, &page),
         Err(error) => {
             let reason = error.to_string();
-            with_client_address(client.address, sso.api_state.audit_failed_sign_in("sso", &reason)).await;
+            with_client_address(
+                client.address,
+                sso.api_state.audit_failed_sign_in("sso", &reason),
+            )
+            .await;
             sign_in_error_page(&client, &error, &page)
         }
     };
@@ -171,7 +186,11 @@ fn sign_in_error_page(client: &ClientInfo, error: &SignInError, page: &str) -> R
 
 /// Renders the console with the sign-in's result and the page to return to in `meta` elements.
 fn render_sign_in_result(status: StatusCode, name: &str, content: &str, page: &str) -> Response {
-    (status, console::index_page_response(&[(name, content), ("page", page)])).into_response()
+    (
+        status,
+        console::index_page_response(&[(name, content), ("page", page)]),
+    )
+        .into_response()
 }
 
 impl SsoService {
@@ -184,18 +203,29 @@ impl SsoService {
     ) -> Result<String, SignInError> {
         let attempt = attempt.ok_or(SignInError::InvalidState)?;
         if !query.error.is_empty() {
-            return Err(SignInError::from_oauth_error(&query.error, &query.error_description));
+            return Err(SignInError::from_oauth_error(
+                &query.error,
+                &query.error_description,
+            ));
         }
         let permit = self.exchanges.acquire(&attempt, client.address).await?;
-        let claims = self.provider.fetch_claims(&query.code, &attempt, &self.redirect_uri).await?;
+        let claims = self
+            .provider
+            .fetch_claims(&query.code, &attempt, &self.redirect_uri)
+            .await?;
         drop(permit);
         let config = &self.provider.config;
-        let identity = SsoIdentity::from_claims(&claims, config).ok_or(SignInError::MissingSubject)?;
+        let identity =
+            SsoIdentity::from_claims(&claims, config).ok_or(SignInError::MissingSubject)?;
         let Some(rule) = claim_mapping::find_role_rule(&claims, &config.roles) else {
             let error = SignInError::NoRole(identity.name.clone());
-            let denied_user =
-                identity.to_user_record(warren_store::UserRole::Viewer, Scope::All, placeholder_token());
-            self.audit_sign_in(&denied_user, Err(&error.to_string())).await;
+            let denied_user = identity.to_user_record(
+                warren_store::UserRole::Viewer,
+                Scope::All,
+                placeholder_token(),
+            );
+            self.audit_sign_in(&denied_user, Err(&error.to_string()))
+                .await;
             self.end_sessions(&identity).await?;
             return Err(error);
         };
@@ -213,15 +243,36 @@ impl SsoService {
             }
             scope => scope?,
         };
-        let user = identity.to_user_record(rule.role, scope, UserToken { hash, created_s, expires_s });
-        self.api_state.context.store.console_sessions().start_with_sso(&user).await?;
+        let user = identity.to_user_record(
+            rule.role,
+            scope,
+            UserToken {
+                hash,
+                created_s,
+                expires_s,
+            },
+        );
+        self.api_state
+            .context
+            .store
+            .console_sessions()
+            .start_with_sso(&user)
+            .await?;
         self.audit_sign_in(&user, Ok(())).await;
         Ok(token)
     }
 
     /// Ends the earlier sessions of a user to whom the provider's claims no longer give access.
     async fn end_sessions(&self, identity: &SsoIdentity) -> Result<(), StoreError> {
-        match Box::pin(self.api_state.context.store.users().delete(identity.id, now_s())).await {
+        match Box::pin(
+            self.api_state
+                .context
+                .store
+                .users()
+                .delete(identity.id, now_s()),
+        )
+        .await
+        {
             Err(StoreError::NotFound { .. }) => Ok(()),
             result => result,
         }
@@ -229,7 +280,13 @@ impl SsoService {
 
     async fn audit_sign_in(&self, user: &UserRecord, outcome: Result<(), &str>) {
         self.api_state
-            .audit_user_action(user, AuditDetails::default(), "users.sign-in", user.role.into_str(), outcome)
+            .audit_user_action(
+                user,
+                AuditDetails::default(),
+                "users.sign-in",
+                user.role.into_str(),
+                outcome,
+            )
             .await;
     }
 
@@ -242,16 +299,25 @@ impl SsoService {
                 .map(Scope::from)
                 .ok_or_else(|| SignInError::UnknownScope(format!("group `{label}`")));
         }
-        let Some(name) = &rule.customer else { return Ok(Scope::All) };
+        let Some(name) = &rule.customer else {
+            return Ok(Scope::All);
+        };
         let customers = store.customers().list().await?;
-        let customer = customers.into_iter().find(|customer| customer.name.as_str() == name);
-        let customer = customer.ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
+        let customer = customers
+            .into_iter()
+            .find(|customer| customer.name.as_str() == name);
+        let customer =
+            customer.ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
         Ok(Scope::Customer(customer.into()))
     }
 }
 
 const fn placeholder_token() -> UserToken {
-    UserToken { hash: [0; 32], created_s: 0, expires_s: Some(0) }
+    UserToken {
+        hash: [0; 32],
+        created_s: 0,
+        expires_s: Some(0),
+    }
 }
 
 #[cfg(test)]

@@ -24,28 +24,52 @@ const PATH: &str = "/console/session";
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 
 pub(crate) fn router(state: &ApiState) -> Router {
-    Router::new().route(PATH, post(start_session)).with_state(state.clone())
+    Router::new()
+        .route(PATH, post(start_session))
+        .with_state(state.clone())
 }
 
 async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Response, Problem> {
-    let (user, api_token) = Box::pin(auth::authorize_request(&state, &head, "Users/Whoami")).await?;
-    let address = head.extensions.get::<ClientInfo>().ok_or_else(auth::missing_address_error)?.address;
+    let (user, api_token) =
+        Box::pin(auth::authorize_request(&state, &head, "Users/Whoami")).await?;
+    let address = head
+        .extensions
+        .get::<ClientInfo>()
+        .ok_or_else(auth::missing_address_error)?
+        .address;
     if !state.admit_sign_in(user.id) {
         count_rejected_request("rate_limited");
         sampled!(warn, user = user.label(), "console sign-in rate limited");
         let message = "too many sign-ins for this user; try again in a minute";
-        return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+        return Err(Problem::new(
+            Code::ResourceExhausted,
+            "rate_limited",
+            message,
+        ));
     }
     let token = bearer_secret::generate_secret();
     let created_s = now_s();
     let parent_hash = bearer_secret::hash_secret(&api_token);
-    let limit_s = user.matching_token_expiry(|hash| *hash == parent_hash).unwrap_or_default();
+    let limit_s = user
+        .matching_token_expiry(|hash| *hash == parent_hash)
+        .unwrap_or_default();
     let expires_s = Some(limit_s.min(created_s + SESSION_LIFETIME.as_secs()));
-    let session = UserToken { hash: bearer_secret::hash_secret(&token), created_s, expires_s };
+    let session = UserToken {
+        hash: bearer_secret::hash_secret(&token),
+        created_s,
+        expires_s,
+    };
     let sessions = state.context.store.console_sessions();
-    if !sessions.start_with_token(user.id, &parent_hash, &session).await? {
+    if !sessions
+        .start_with_token(user.id, &parent_hash, &session)
+        .await?
+    {
         let message = "this token belongs to a console session; sign in with an API token";
-        return Err(Problem::new(Code::PermissionDenied, "permission_denied", message));
+        return Err(Problem::new(
+            Code::PermissionDenied,
+            "permission_denied",
+            message,
+        ));
     }
     let audit = state.audit_user_action(
         &user,
@@ -55,5 +79,9 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         Ok(()),
     );
     with_client_address(address, Box::pin(audit)).await;
-    Ok(([(CACHE_CONTROL, "no-store")], Json(json!({ "token": token }))).into_response())
+    Ok((
+        [(CACHE_CONTROL, "no-store")],
+        Json(json!({ "token": token })),
+    )
+        .into_response())
 }

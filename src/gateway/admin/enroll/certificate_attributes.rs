@@ -19,7 +19,12 @@ impl CertificateAttributes {
     pub(super) fn new(group: &GroupRecord, agent: &AgentRecord) -> Self {
         let group_name = group.name.clone();
         let customer = group.customer.clone();
-        Self { group_name, customer, ephemeral: agent.ephemeral, allow_relay: agent.allow_relay }
+        Self {
+            group_name,
+            customer,
+            ephemeral: agent.ephemeral,
+            allow_relay: agent.allow_relay,
+        }
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {
@@ -28,7 +33,10 @@ impl CertificateAttributes {
         let customer = match value("customer=") {
             Some(customer) => {
                 let (id, name) = customer.split_once('/')?;
-                Some(CustomerRef { id: id.parse().ok()?, name: name.parse().ok()? })
+                Some(CustomerRef {
+                    id: id.parse().ok()?,
+                    name: name.parse().ok()?,
+                })
             }
             None => None,
         };
@@ -62,12 +70,27 @@ mod tests {
     #[test]
     fn attributes_round_trip() {
         let group_name: Name = "ephemeral".parse().unwrap();
-        let plain =
-            CertificateAttributes { group_name, customer: None, ephemeral: false, allow_relay: false };
-        let customer = Some(CustomerRef { id: CustomerId::from_random(1), name: "acme".parse().unwrap() });
-        let full = CertificateAttributes { customer, ephemeral: true, allow_relay: true, ..plain.clone() };
+        let plain = CertificateAttributes {
+            group_name,
+            customer: None,
+            ephemeral: false,
+            allow_relay: false,
+        };
+        let customer = Some(CustomerRef {
+            id: CustomerId::from_random(1),
+            name: "acme".parse().unwrap(),
+        });
+        let full = CertificateAttributes {
+            customer,
+            ephemeral: true,
+            allow_relay: true,
+            ..plain.clone()
+        };
         for attributes in [plain, full] {
-            assert_eq!(CertificateAttributes::parse(&attributes.to_string()), Some(attributes));
+            assert_eq!(
+                CertificateAttributes::parse(&attributes.to_string()),
+                Some(attributes)
+            );
         }
         assert_eq!(CertificateAttributes::parse(""), None);
     }

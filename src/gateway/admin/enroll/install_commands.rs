@@ -33,24 +33,37 @@ pub(crate) fn build_install_commands(
     config: &GatewayConfig,
     request: &InstallRequest<'_>,
 ) -> InstallCommands {
-    let url = config.install.gateway_url.clone().unwrap_or_else(|| AgentUrl {
-        url: config.public_url.clone().unwrap_or_else(|| PublicUrl::from_listen_address(config.listen)),
-        is_websocket: config.websocket_transport,
-    });
+    let url = config
+        .install
+        .gateway_url
+        .clone()
+        .unwrap_or_else(|| AgentUrl {
+            url: config
+                .public_url
+                .clone()
+                .unwrap_or_else(|| PublicUrl::from_listen_address(config.listen)),
+            is_websocket: config.websocket_transport,
+        });
     let host = url.url.host();
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     let finish = |(command, mut instructions): (String, String)| {
         if is_loopback {
-            instructions +=
-                " The gateway's URL is a loopback address, which other hosts and containers cannot reach.";
+            instructions += " The gateway's URL is a loopback address, which other hosts and containers cannot reach.";
         }
-        Some(InstallCommand { command, instructions })
+        Some(InstallCommand {
+            command,
+            instructions,
+        })
     };
     let builder = CommandBuilder {
         config: &config.install,
         request,
         url: url.to_string(),
-        version: config.install.version.as_deref().unwrap_or(env!("CARGO_PKG_VERSION")),
+        version: config
+            .install
+            .version
+            .as_deref()
+            .unwrap_or(env!("CARGO_PKG_VERSION")),
     };
     InstallCommands {
         linux: finish(builder.linux()),
@@ -101,19 +114,26 @@ impl CommandBuilder<'_> {
              --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\" --env \"WARREN_EGRESS_ALLOW={EGRESS_CHOICE}\""
         );
         let site_key = self.site_key().map(|key| ("WARREN_SITE_KEY", key));
-        for (variable, value) in
-            [("WARREN_URL", &*self.url), ("REGISTRATION_JWT", self.request.token)].into_iter().chain(site_key)
+        for (variable, value) in [
+            ("WARREN_URL", &*self.url),
+            ("REGISTRATION_JWT", self.request.token),
+        ]
+        .into_iter()
+        .chain(site_key)
         {
             command += &format!(" --env {}", quote_posix(&format!("{variable}={value}")));
         }
         let (image, mut instructions) = match &self.config.image {
-            Some(image) => {
-                (quote_posix(&format!("{image}:{version}")), "Run this on a Docker host.".to_owned())
-            }
+            Some(image) => (
+                quote_posix(&format!("{image}:{version}")),
+                "Run this on a Docker host.".to_owned(),
+            ),
             // Docker would otherwise look for this name on Docker Hub.
             None => (
                 format!("--pull never {LOCAL_IMAGE}:{version}"),
-                format!("Load or build the image {LOCAL_IMAGE}:{version} on a Docker host, then run this."),
+                format!(
+                    "Load or build the image {LOCAL_IMAGE}:{version} on a Docker host, then run this."
+                ),
             ),
         };
         instructions += EGRESS_INSTRUCTIONS;
@@ -124,9 +144,20 @@ impl CommandBuilder<'_> {
     }
 
     fn helm(&self) -> (String, String) {
-        let InstallRequest { token, record, expected_agents, .. } = *self.request;
-        let wanted = if expected_agents == 0 { DEFAULT_REPLICAS } else { expected_agents };
-        let replicas = wanted.min(record.max_uses.unwrap_or(u32::MAX)).min(MAX_REPLICAS);
+        let InstallRequest {
+            token,
+            record,
+            expected_agents,
+            ..
+        } = *self.request;
+        let wanted = if expected_agents == 0 {
+            DEFAULT_REPLICAS
+        } else {
+            expected_agents
+        };
+        let replicas = wanted
+            .min(record.max_uses.unwrap_or(u32::MAX))
+            .min(MAX_REPLICAS);
         let chart = match &self.config.helm_chart {
             Some(chart) => format!("{} --version {}", quote_posix(chart), self.version),
             None => LOCAL_CHART.to_owned(),
@@ -143,17 +174,25 @@ impl CommandBuilder<'_> {
             ("token.value", Some(token)),
             ("siteKey.value", self.site_key()),
         ];
-        for (key, value) in values.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+        for (key, value) in values
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value?)))
+        {
             command += &format!(" --set-string {}", quote_posix(&format!("{key}={value}")));
         }
         command += &format!(r#" --set-string "config.egress.allow={{{EGRESS_CHOICE}}}""#);
         let mut instructions = match self.config.helm_chart {
             Some(_) => "Run this with access to a Kubernetes cluster.".to_owned(),
-            None => "Run this in a clone of the Warren repository, with access to a Kubernetes cluster."
-                .to_owned(),
+            None => {
+                "Run this in a clone of the Warren repository, with access to a Kubernetes cluster."
+                    .to_owned()
+            }
         };
         if self.config.image.is_none() {
-            instructions += &format!(" Its nodes must have the image {LOCAL_IMAGE}:{}.", self.version);
+            instructions += &format!(
+                " Its nodes must have the image {LOCAL_IMAGE}:{}.",
+                self.version
+            );
         }
         (command, instructions + EGRESS_INSTRUCTIONS)
     }
@@ -162,7 +201,10 @@ impl CommandBuilder<'_> {
         let arguments = self.installer_arguments(quote_powershell);
         let Some(directory) = &self.config.download_url else {
             let instructions = "Copy warren.exe to the host, then run this in its folder, in PowerShell as an administrator.";
-            return (format!(r".\warren.exe {arguments}"), instructions.to_owned());
+            return (
+                format!(r".\warren.exe {arguments}"),
+                instructions.to_owned(),
+            );
         };
         let name = format!("warren-{}-x86_64-pc-windows-gnu", self.version);
         let url = quote_powershell(&format!("{directory}/{name}.zip"));
@@ -174,11 +216,17 @@ impl CommandBuilder<'_> {
              Expand-Archive \"$dir\\warren.zip\" $dir; & \"$dir\\{name}\\warren.exe\" {arguments} }} \
              finally {{ Remove-Item -Recurse $dir }} }}"
         );
-        (command, "Run this in PowerShell as an administrator.".to_owned())
+        (
+            command,
+            "Run this in PowerShell as an administrator.".to_owned(),
+        )
     }
 
     fn installer_arguments(&self, quote: fn(&str) -> String) -> String {
-        let site_key = self.site_key().map(|key| format!(" --site-key {}", quote(key))).unwrap_or_default();
+        let site_key = self
+            .site_key()
+            .map(|key| format!(" --site-key {}", quote(key)))
+            .unwrap_or_default();
         format!(
             "agent install --gateway {} --token {}{site_key}",
             quote(&self.url),
@@ -237,19 +285,36 @@ mod tests {
             creator: None,
             agent_metadata: Default::default(),
         };
-        let request = InstallRequest { token: "a.b.c", record: &record, expected_agents, has_site_key: true };
-        build_install_commands(&GatewayConfig::parse("test", config, &Default::default()).unwrap(), &request)
+        let request = InstallRequest {
+            token: "a.b.c",
+            record: &record,
+            expected_agents,
+            has_site_key: true,
+        };
+        build_install_commands(
+            &GatewayConfig::parse("test", config, &Default::default()).unwrap(),
+            &request,
+        )
     }
 
     fn all(commands: InstallCommands) -> [InstallCommand; 4] {
-        [commands.linux, commands.docker, commands.helm, commands.windows].map(Option::unwrap)
+        [
+            commands.linux,
+            commands.docker,
+            commands.helm,
+            commands.windows,
+        ]
+        .map(Option::unwrap)
     }
 
     #[test]
     fn commands_use_the_url_that_agents_can_connect_to() {
         for (config, url) in [
             ("{public_url: 'https://gw.example'}", "https://gw.example"),
-            ("{public_url: 'https://gw.example:8443', websocket_transport: true}", "wss://gw.example:8443"),
+            (
+                "{public_url: 'https://gw.example:8443', websocket_transport: true}",
+                "wss://gw.example:8443",
+            ),
             (
                 "{websocket_transport: true, install: {gateway_url: 'https://direct.example'}}",
                 "https://direct.example",
@@ -258,10 +323,21 @@ mod tests {
         ] {
             let commands = commands(config, 0, None);
             assert_eq!(commands.gateway_url, url);
-            for InstallCommand { command, instructions } in all(commands) {
+            for InstallCommand {
+                command,
+                instructions,
+            } in all(commands)
+            {
                 // Without an `install` section, the gateway is the only host that a command names.
-                assert!(command.contains(url) && command.matches("://").count() == 1, "{command}");
-                assert_eq!(instructions.contains("loopback"), url.contains("localhost"), "{instructions}");
+                assert!(
+                    command.contains(url) && command.matches("://").count() == 1,
+                    "{command}"
+                );
+                assert_eq!(
+                    instructions.contains("loopback"),
+                    url.contains("localhost"),
+                    "{instructions}"
+                );
                 assert_eq!(command.matches("<SITE_KEY>'").count(), 1, "{command}");
             }
         }
@@ -269,11 +345,18 @@ mod tests {
 
     #[test]
     fn helm_starts_no_more_agents_than_are_expected_or_can_enroll() {
-        for (expected, max_uses, replicas) in
-            [(0, None, 3), (1, None, 1), (5, Some(2), 2), (0, Some(1), 1), (500, None, 100)]
-        {
+        for (expected, max_uses, replicas) in [
+            (0, None, 3),
+            (1, None, 1),
+            (5, Some(2), 2),
+            (0, Some(1), 1),
+            (500, None, 100),
+        ] {
             let command = commands("", expected, max_uses).helm.unwrap().command;
-            assert!(command.contains(&format!(" replicas={replicas} ")), "{command}");
+            assert!(
+                command.contains(&format!(" replicas={replicas} ")),
+                "{command}"
+            );
         }
     }
 
@@ -283,9 +366,16 @@ mod tests {
         let command = commands(config, 0, None).docker.unwrap().command;
         let script = format!(r#"docker() {{ printf '%s\n' "$@"; }}; {command}"#);
         let run = |egress| {
-            Command::new("sh").args(["-c", &script]).env("WARREN_EGRESS_ALLOW", egress).output().unwrap()
+            Command::new("sh")
+                .args(["-c", &script])
+                .env("WARREN_EGRESS_ALLOW", egress)
+                .output()
+                .unwrap()
         };
-        assert!(run("").stdout.is_empty(), "the command runs without an egress policy");
+        assert!(
+            run("").stdout.is_empty(),
+            "the command runs without an egress policy"
+        );
         let output = String::from_utf8(run("*").stdout).unwrap();
         assert!(output.contains("\nWARREN_EGRESS_ALLOW=*\n"), "{output}");
         let end = "WARREN_URL=https://[2001:db8::1]\n--env\nREGISTRATION_JWT=a.b.c\n--env\nWARREN_SITE_KEY=<SITE_KEY>\n\
@@ -295,10 +385,23 @@ mod tests {
 
     #[test]
     fn quoted_words_are_not_interpreted() {
-        for word in ["", "plain", "it's", "$(echo x)`echo y`", "a;b&c", "~", "*", "\\"] {
-            let output =
-                Command::new("sh").args(["-c", &format!("printf '<%s>' {}", quote_posix(word))]).output();
-            assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), format!("<{word}>"));
+        for word in [
+            "",
+            "plain",
+            "it's",
+            "$(echo x)`echo y`",
+            "a;b&c",
+            "~",
+            "*",
+            "\\",
+        ] {
+            let output = Command::new("sh")
+                .args(["-c", &format!("printf '<%s>' {}", quote_posix(word))])
+                .output();
+            assert_eq!(
+                String::from_utf8(output.unwrap().stdout).unwrap(),
+                format!("<{word}>")
+            );
         }
         assert_eq!(quote_powershell("it's $x"), "'it''s $x'");
     }

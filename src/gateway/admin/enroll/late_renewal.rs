@@ -15,13 +15,14 @@ use warren_core::{
 use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
 use warren_proxy::tunnels::clone_detection::{IdentityAccess, IdentityEvent};
 use warren_store::{
-    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer, clock::now_s,
+    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer,
+    clock::now_s,
 };
 
 use super::{
-    AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, awaiting_approval_error, certificate_error,
-    cloned_error, identity_error, parse_agent_name, revoked_error, swept_error, unix_seconds,
-    unknown_agent_error,
+    AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, awaiting_approval_error,
+    certificate_error, cloned_error, identity_error, parse_agent_name, revoked_error, swept_error,
+    unix_seconds, unknown_agent_error,
 };
 use crate::error::Problem;
 
@@ -39,15 +40,27 @@ impl EnrollmentService {
         from: SocketAddr,
         instance: Option<AgentInstance>,
     ) -> Result<(AgentRecord, AgentCsr), Problem> {
-        let certificate = UnverifiedCertificate::parse(&params.certificate).map_err(identity_error)?;
+        let certificate =
+            UnverifiedCertificate::parse(&params.certificate).map_err(identity_error)?;
         let claimed = &certificate.identity;
         let is_genuine = self.ca.trust().has_issued(&params.certificate);
         // Anyone can forge a certificate for any ID, so those share one limit per source address.
-        self.check_rate_limit(if is_genuine { claimed.agent.to_string() } else { String::new() }, from)?;
+        self.check_rate_limit(
+            if is_genuine {
+                claimed.agent.to_string()
+            } else {
+                String::new()
+            },
+            from,
+        )?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         if certificate.key_hash != request.key_hash() {
             let message = "the certificate signing request is not for the certificate's key";
-            return Err(Problem::new(Code::PermissionDenied, "key_mismatch", message));
+            return Err(Problem::new(
+                Code::PermissionDenied,
+                "key_mismatch",
+                message,
+            ));
         }
         let agent = match self.store.agents().get(claimed.agent).await? {
             Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
@@ -62,23 +75,40 @@ impl EnrollmentService {
         };
         self.require_unrevoked(&agent)?;
         let claimed_expiry_s = unix_seconds(claimed.validity.not_after);
-        let expiry_s = if is_genuine { claimed_expiry_s } else { claimed_expiry_s.min(agent.not_after_s) };
+        let expiry_s = if is_genuine {
+            claimed_expiry_s
+        } else {
+            claimed_expiry_s.min(agent.not_after_s)
+        };
         // Only a restored store can be unaware of a certificate. If the agent has connected since then, this one is
         // self-made, perhaps with the key from an old backup.
         let is_self_made = !is_genuine
             && claimed.serial != agent.serial
-            && agent.history.last_seen_s.is_some_and(|seen_s| seen_s >= self.started_s);
-        let is_within_grace = !is_self_made && now_s() <= expiry_s + self.certificate_grace_period.as_secs();
+            && agent
+                .history
+                .last_seen_s
+                .is_some_and(|seen_s| seen_s >= self.started_s);
+        let is_within_grace =
+            !is_self_made && now_s() <= expiry_s + self.certificate_grace_period.as_secs();
         let is_being_adopted = agent.history.is_adopted && agent.serial.is_empty();
         if agent.awaits_approval() {
-            let group = self.store.groups().get(agent.group).await?.ok_or_else(|| revoked_error(agent.id))?;
-            if !(is_being_adopted && is_within_grace && self.is_safe_to_admit(&agent, &group).await?) {
+            let group = self
+                .store
+                .groups()
+                .get(agent.group)
+                .await?
+                .ok_or_else(|| revoked_error(agent.id))?;
+            if !(is_being_adopted
+                && is_within_grace
+                && self.is_safe_to_admit(&agent, &group).await?)
+            {
                 return Err(awaiting_approval_error(agent.id, &group));
             }
             self.store.agents().waive_approval(agent.id).await?;
         }
         let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
-        let presented = Some(claimed).filter(|_| !is_being_adopted && (is_genuine || !is_unrecorded));
+        let presented =
+            Some(claimed).filter(|_| !is_being_adopted && (is_genuine || !is_unrecorded));
         if self.tracker.observe(&agent, instance, presented).await == IdentityAccess::Refused {
             return Err(cloned_error(agent.id));
         }
@@ -88,9 +118,15 @@ impl EnrollmentService {
         if is_unrecorded && !is_genuine {
             let detail = "replaced a certificate from a CA that the store does not know; if the CA was rotated \
                           after the backup, rotate it again";
-            self.tracker.report(IdentityEvent::CertificateAdopted, &agent, detail).await;
+            self.tracker
+                .report(IdentityEvent::CertificateAdopted, &agent, detail)
+                .await;
         }
-        let request = if is_genuine { request.with_predecessor(&claimed.serial) } else { request };
+        let request = if is_genuine {
+            request.with_predecessor(&claimed.serial)
+        } else {
+            request
+        };
         Ok((agent, request))
     }
 
@@ -99,7 +135,14 @@ impl EnrollmentService {
         if self.store.agents().request_renewal(agent.id).await? {
             let actor = format!("agent {}", agent.id);
             let subject = format!("{} {}", agent.id, agent.name);
-            audit_writer::write(&self.store, &actor, "agents.renew", &subject, "awaiting approval").await;
+            audit_writer::write(
+                &self.store,
+                &actor,
+                "agents.renew",
+                &subject,
+                "awaiting approval",
+            )
+            .await;
         }
         let message = format!(
             "an admin must approve agent {} because its certificate is unknown, or expired longer ago than the grace period ({})",
@@ -117,31 +160,56 @@ impl EnrollmentService {
         request: &AgentCsr,
         name: &str,
     ) -> Result<AgentRecord, Problem> {
-        let PeerIdentity { group, agent: id, .. } = certificate.identity;
-        let attributes =
-            CertificateAttributes::parse(&certificate.attributes).ok_or_else(|| unknown_agent_error(id))?;
-        let CertificateAttributes { group_name, customer, ephemeral, allow_relay } = attributes;
+        let PeerIdentity {
+            group, agent: id, ..
+        } = certificate.identity;
+        let attributes = CertificateAttributes::parse(&certificate.attributes)
+            .ok_or_else(|| unknown_agent_error(id))?;
+        let CertificateAttributes {
+            group_name,
+            customer,
+            ephemeral,
+            allow_relay,
+        } = attributes;
         let name = parse_agent_name(name)?;
         let is_group_forgotten = self.store.groups().get(group).await?.is_none();
         if is_group_forgotten {
-            let record =
-                GroupRecord { is_adopted: true, ..GroupRecord::new(group, group_name, customer, now_s()) };
+            let record = GroupRecord {
+                is_adopted: true,
+                ..GroupRecord::new(group, group_name, customer, now_s())
+            };
             if let Err(problem) = self.adopt_group(&record).await {
-                self.audit_rejection(&format!("agent {id}"), "renew", &record.label(), &problem).await;
+                self.audit_rejection(&format!("agent {id}"), "renew", &record.label(), &problem)
+                    .await;
                 return Err(problem);
             }
         }
-        let forgotten =
-            ForgottenAgent { id, group, name, key_hash: request.key_hash(), ephemeral, allow_relay };
+        let forgotten = ForgottenAgent {
+            id,
+            group,
+            name,
+            key_hash: request.key_hash(),
+            ephemeral,
+            allow_relay,
+        };
         let is_new = self.store.agents().adopt(&forgotten, now_s()).await?;
-        let agent = self.store.agents().get(id).await?.ok_or_else(|| unknown_agent_error(id))?;
+        let agent = self
+            .store
+            .agents()
+            .get(id)
+            .await?
+            .ok_or_else(|| unknown_agent_error(id))?;
         if is_group_forgotten {
             let detail = "recreated the agent's group, which the store had forgotten; approve the agent, or delete \
                           the group if it was deleted after the backup";
-            self.tracker.report(IdentityEvent::GroupAdopted, &agent, detail).await;
+            self.tracker
+                .report(IdentityEvent::GroupAdopted, &agent, detail)
+                .await;
         } else if is_new {
             let detail = "recreated the record of an agent that has a valid certificate";
-            self.tracker.report(IdentityEvent::AgentAdopted, &agent, detail).await;
+            self.tracker
+                .report(IdentityEvent::AgentAdopted, &agent, detail)
+                .await;
         }
         Ok(agent)
     }
@@ -165,7 +233,11 @@ impl EnrollmentService {
                     "cannot recreate the agent's group, because {what} `{name}` was deleted or a new one has its \
                      name; delete the new one, or enroll the agent again"
                 );
-                return Err(Problem::new(Code::PermissionDenied, "unknown_group", message));
+                return Err(Problem::new(
+                    Code::PermissionDenied,
+                    "unknown_group",
+                    message,
+                ));
             }
             Err(error) => return Err(error.into()),
         }
@@ -174,7 +246,11 @@ impl EnrollmentService {
 
     /// Returns whether a forgotten agent may return without an admin's approval. It may have been revoked, or
     /// its group deleted, after the backup.
-    async fn is_safe_to_admit(&self, agent: &AgentRecord, group: &GroupRecord) -> Result<bool, StoreError> {
+    async fn is_safe_to_admit(
+        &self,
+        agent: &AgentRecord,
+        group: &GroupRecord,
+    ) -> Result<bool, StoreError> {
         let is_member = |id| self.registry.is_member(group.id, id);
         if is_member(agent.id) {
             return Ok(true);
@@ -186,8 +262,8 @@ impl EnrollmentService {
         others.retain(AgentRecord::is_admitted);
         let connected = self.store.agents().connected_to_any_gateway().await?;
         let is_witness = |other: &AgentRecord| {
-            let is_connected =
-                connected.contains(&other.id) || self.registry.is_agent_connected(group.id, other.id);
+            let is_connected = connected.contains(&other.id)
+                || self.registry.is_agent_connected(group.id, other.id);
             is_connected && is_member(other.id) && !other.history.is_adopted
         };
         let has_waited = now_s() >= agent.enrolled_s + Timing::current().witness_wait.as_secs();

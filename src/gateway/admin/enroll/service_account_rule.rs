@@ -28,14 +28,22 @@ pub(crate) struct RemoteCluster {
 impl ServiceAccountRule {
     /// Decodes a group's rules from the store.
     pub(crate) fn decode_all(stored: &str) -> Result<Vec<Self>, Problem> {
-        let corrupt =
-            |_| Problem::new(Code::Internal, "store_failed", "a group's service accounts are corrupt");
+        let corrupt = |_| {
+            Problem::new(
+                Code::Internal,
+                "store_failed",
+                "a group's service accounts are corrupt",
+            )
+        };
         serde_json::from_str(stored).map_err(corrupt)
     }
 
     /// Encodes a group's rules for the store.
     pub(crate) fn encode_all(rules: &[Self]) -> Result<Vec<serde_json::Value>, Problem> {
-        rules.iter().map(|rule| serde_json::to_value(rule).map_err(Problem::invalid)).collect()
+        rules
+            .iter()
+            .map(|rule| serde_json::to_value(rule).map_err(Problem::invalid))
+            .collect()
     }
 
     /// Returns whether a token can match both rules.
@@ -43,8 +51,9 @@ impl ServiceAccountRule {
         (&self.account, &self.audience) == (&other.account, &other.audience)
             && match (&self.cluster, &other.cluster) {
                 (Some(own), Some(other)) => {
-                    let keys =
-                        |cluster: &RemoteCluster| parse_cluster_keys(&cluster.keys).unwrap_or_default();
+                    let keys = |cluster: &RemoteCluster| {
+                        parse_cluster_keys(&cluster.keys).unwrap_or_default()
+                    };
                     own.issuer == other.issuer && keys(own).shares_key_with(&keys(other))
                 }
                 (own, other) => own == other,
@@ -54,15 +63,27 @@ impl ServiceAccountRule {
 
 impl fmt::Display for ServiceAccountRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "service account {}, audience {}, ", self.account, self.audience)?;
+        write!(
+            f,
+            "service account {}, audience {}, ",
+            self.account, self.audience
+        )?;
         match &self.cluster {
             None => f.write_str("local cluster")?,
             Some(RemoteCluster { issuer, keys }) => {
                 let [a, b, c, d, ..] = hash_secret(keys);
-                write!(f, "issuer {issuer}, keys {:08x}", u32::from_be_bytes([a, b, c, d]))?;
+                write!(
+                    f,
+                    "issuer {issuer}, keys {:08x}",
+                    u32::from_be_bytes([a, b, c, d])
+                )?;
             }
         }
-        f.write_str(if self.allow_relay { ", relay allowed" } else { "" })
+        f.write_str(if self.allow_relay {
+            ", relay allowed"
+        } else {
+            ""
+        })
     }
 }
 
@@ -75,10 +96,14 @@ mod tests {
     #[test]
     fn rules_overlap_if_they_share_a_key_however_it_is_written() {
         let rule = |id: &str, moduli: &[&str]| {
-            let keys: Vec<_> =
-                moduli.iter().map(|n| json!({"kty": "RSA", "kid": id, "n": n, "e": "AQAB"})).collect();
-            let cluster =
-                Some(RemoteCluster { issuer: "one".into(), keys: json!({"keys": keys}).to_string() });
+            let keys: Vec<_> = moduli
+                .iter()
+                .map(|n| json!({"kty": "RSA", "kid": id, "n": n, "e": "AQAB"}))
+                .collect();
+            let cluster = Some(RemoteCluster {
+                issuer: "one".into(),
+                keys: json!({"keys": keys}).to_string(),
+            });
             ServiceAccountRule {
                 account: "a/b".into(),
                 audience: "warren".into(),

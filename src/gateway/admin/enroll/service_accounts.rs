@@ -60,7 +60,10 @@ enum PodRejection {
     #[error("no group accepts the ServiceAccount token's audience")]
     UnknownAudience,
     #[error("{cause}")]
-    Lifetime { group: GroupId, cause: TokenLifetimeError },
+    Lifetime {
+        group: GroupId,
+        cause: TokenLifetimeError,
+    },
     #[error(
         "more than one group accepts this ServiceAccount token; give each group its own account or audience"
     )]
@@ -139,7 +142,11 @@ impl ServiceAccountVerifier {
                 trusted.extend(rules);
             }
         }
-        let is_local = if index.local.is_empty() { Some(false) } else { self.is_signed_locally(token).await };
+        let is_local = if index.local.is_empty() {
+            Some(false)
+        } else {
+            self.is_signed_locally(token).await
+        };
         if is_local == Some(true) {
             trusted.extend(&index.local);
         }
@@ -149,11 +156,18 @@ impl ServiceAccountVerifier {
         };
         self.audit(token, text, &rejection, from).await;
         if is_local.is_none() && rejection == PodRejection::UnknownCluster {
-            let message =
-                "the gateway cannot verify ServiceAccount tokens now; see the gateway log for details";
-            return Err(Problem::new(Code::Unavailable, "cluster_keys_unavailable", message));
+            let message = "the gateway cannot verify ServiceAccount tokens now; see the gateway log for details";
+            return Err(Problem::new(
+                Code::Unavailable,
+                "cluster_keys_unavailable",
+                message,
+            ));
         }
-        Err(Problem::new(Code::PermissionDenied, rejection.reason(), rejection.to_string()))
+        Err(Problem::new(
+            Code::PermissionDenied,
+            rejection.reason(),
+            rejection.to_string(),
+        ))
     }
 
     async fn load_rules(&self) -> Result<Arc<RuleIndex>, Problem> {
@@ -162,15 +176,28 @@ impl ServiceAccountVerifier {
         if cached.version == version {
             return Ok(cached);
         }
-        let mut index = RuleIndex { version, ..RuleIndex::default() };
+        let mut index = RuleIndex {
+            version,
+            ..RuleIndex::default()
+        };
         for (group, stored) in self.store.groups().list_service_accounts().await? {
             for rule in ServiceAccountRule::decode_all(&stored)? {
                 let Some(cluster) = &rule.cluster else {
                     index.local.push((group, rule));
                     continue;
                 };
-                let parse = || (parse_cluster_keys(&cluster.keys).unwrap_or_default(), Vec::new());
-                index.remote.entry(cluster.clone()).or_insert_with(parse).1.push((group, rule));
+                let parse = || {
+                    (
+                        parse_cluster_keys(&cluster.keys).unwrap_or_default(),
+                        Vec::new(),
+                    )
+                };
+                index
+                    .remote
+                    .entry(cluster.clone())
+                    .or_insert_with(parse)
+                    .1
+                    .push((group, rule));
             }
         }
         let index = Arc::new(index);
@@ -180,13 +207,22 @@ impl ServiceAccountVerifier {
 
     /// Returns whether the gateway's own cluster signed `token`, or `None` if its keys are unavailable.
     async fn is_signed_locally(&self, token: &ServiceAccountToken<'_>) -> Option<bool> {
-        let Some(api) = self.api.clone() else { return Some(false) };
+        let Some(api) = self.api.clone() else {
+            return Some(false);
+        };
         let mut local = self.local.clone().lock_owned().await;
         let verify = |local: &LocalCluster| {
-            local.signer.as_ref().map(|(issuer, keys)| token.is_signed_by(issuer, keys))
+            local
+                .signer
+                .as_ref()
+                .map(|(issuer, keys)| token.is_signed_by(issuer, keys))
         };
         let is_signed = verify(&local);
-        let max_age = if is_signed == Some(true) { KEYS_MAX_AGE } else { KEYS_MIN_AGE };
+        let max_age = if is_signed == Some(true) {
+            KEYS_MAX_AGE
+        } else {
+            KEYS_MIN_AGE
+        };
         if local.attempted_at.is_some_and(|at| at.elapsed() < max_age) {
             return is_signed;
         }
@@ -195,7 +231,10 @@ impl ServiceAccountVerifier {
             match fetch_signer(&api).await {
                 Ok(signer) => local.signer = Some(signer),
                 Err(error) => {
-                    warn!(error = error_chain(&error), "failed to fetch the cluster's ServiceAccount keys")
+                    warn!(
+                        error = error_chain(&error),
+                        "failed to fetch the cluster's ServiceAccount keys"
+                    )
                 }
             }
             local.attempted_at = Some(Instant::now());
@@ -218,7 +257,10 @@ impl ServiceAccountVerifier {
         {
             let key = (hash_secret(text), rejection.reason());
             let mut limits = self.audit_limits.lock();
-            if !limits.per_source.admit((is_verified, client_source_address(from.ip())), now) {
+            if !limits
+                .per_source
+                .admit((is_verified, client_source_address(from.ip())), now)
+            {
                 return count_dropped_entries(AuditDropReason::RateLimited, 1);
             }
             if limits.dedup.is_exhausted(&key, now) {
@@ -229,7 +271,11 @@ impl ServiceAccountVerifier {
             }
             limits.dedup.admit(key, now);
         }
-        let actor = if is_verified { audit_actor(token) } else { ANONYMOUS_ACTOR.to_owned() };
+        let actor = if is_verified {
+            audit_actor(token)
+        } else {
+            ANONYMOUS_ACTOR.to_owned()
+        };
         let subject = match rejection {
             PodRejection::WrongAudience { group, .. } | PodRejection::Lifetime { group, .. } => {
                 group.to_string()
@@ -237,7 +283,14 @@ impl ServiceAccountVerifier {
             _ => "ServiceAccount token".to_owned(),
         };
         warn!(actor, remote_addr = %from, reason = rejection.reason(), "ServiceAccount token rejected");
-        audit_writer::write(&self.store, &actor, "agents.enroll", &subject, &rejection.to_string()).await;
+        audit_writer::write(
+            &self.store,
+            &actor,
+            "agents.enroll",
+            &subject,
+            &rejection.to_string(),
+        )
+        .await;
     }
 }
 
@@ -256,20 +309,38 @@ fn select_rule<'r>(
     if trusted.is_empty() {
         return Err(PodRejection::UnknownCluster);
     }
-    let of_account: Vec<_> =
-        trusted.iter().copied().filter(|(_, rule)| rule.account == token.account()).collect();
+    let of_account: Vec<_> = trusted
+        .iter()
+        .copied()
+        .filter(|(_, rule)| rule.account == token.account())
+        .collect();
     let Some((group, rule)) = of_account.first() else {
         return Err(PodRejection::UnknownAccount(token.account().to_owned()));
     };
-    let mut accepting = of_account.iter().copied().filter(|(_, rule)| token.has_audience(&rule.audience));
+    let mut accepting = of_account
+        .iter()
+        .copied()
+        .filter(|(_, rule)| token.has_audience(&rule.audience));
     let Some(accepted) = accepting.next() else {
         if of_account.iter().any(|(other, _)| other != group) {
             return Err(PodRejection::UnknownAudience);
         }
-        return Err(PodRejection::WrongAudience { group: *group, expected: rule.audience.clone() });
+        return Err(PodRejection::WrongAudience {
+            group: *group,
+            expected: rule.audience.clone(),
+        });
     };
-    token.check_lifetime(now).map_err(|cause| PodRejection::Lifetime { group: accepted.0, cause })?;
-    if accepting.any(|(other, _)| *other != accepted.0) { Err(PodRejection::Ambiguous) } else { Ok(accepted) }
+    token
+        .check_lifetime(now)
+        .map_err(|cause| PodRejection::Lifetime {
+            group: accepted.0,
+            cause,
+        })?;
+    if accepting.any(|(other, _)| *other != accepted.0) {
+        Err(PodRejection::Ambiguous)
+    } else {
+        Ok(accepted)
+    }
 }
 
 /// Fetches the cluster's issuer and keys (OpenID Connect Discovery 1.0, section 4). The keys come from the API
@@ -279,7 +350,8 @@ async fn fetch_signer(api: &KubernetesApi) -> Result<(String, Jwks), FetchKeysEr
     struct Discovery {
         issuer: String,
     }
-    let discovery: Discovery = serde_json::from_slice(&api.get("/.well-known/openid-configuration").await?)?;
+    let discovery: Discovery =
+        serde_json::from_slice(&api.get("/.well-known/openid-configuration").await?)?;
     let keys: Value = serde_json::from_slice(&api.get("/openid/v1/jwks").await?)?;
     Ok((discovery.issuer, Jwks::from_json(&keys)))
 }
@@ -290,7 +362,10 @@ impl PodRejection {
             Self::UnknownCluster => "unknown_cluster",
             Self::UnknownAccount(_) => "unknown_service_account",
             Self::WrongAudience { .. } | Self::UnknownAudience => "token_wrong_audience",
-            Self::Lifetime { cause: TokenLifetimeError::NotYetValid(_), .. } => "token_not_yet_valid",
+            Self::Lifetime {
+                cause: TokenLifetimeError::NotYetValid(_),
+                ..
+            } => "token_not_yet_valid",
             Self::Lifetime { .. } => "token_expired",
             Self::Ambiguous => "ambiguous_service_account",
         }
@@ -305,19 +380,28 @@ mod tests {
 
     #[test]
     fn wrong_audience_is_attributed_to_a_group_only_if_no_other_has_the_account() {
-        let claims = URL_SAFE_NO_PAD.encode(r#"{"sub": "system:serviceaccount:a:b", "aud": "typo"}"#);
+        let claims =
+            URL_SAFE_NO_PAD.encode(r#"{"sub": "system:serviceaccount:a:b", "aud": "typo"}"#);
         let text = format!("header.{claims}.signature");
         let token = ServiceAccountToken::parse(&text).unwrap();
         let [first, second] = [1, 2].map(|number| {
             let account = "a/b".to_owned();
             let audience = format!("site-{number}");
-            let rule = ServiceAccountRule { account, audience, cluster: None, allow_relay: false };
+            let rule = ServiceAccountRule {
+                account,
+                audience,
+                cluster: None,
+                allow_relay: false,
+            };
             (GroupId::from_random(number), rule)
         });
         let reject = |rules: &[_]| select_rule(&token, rules, SystemTime::now()).unwrap_err();
         assert_eq!(
             reject(&[&first]),
-            PodRejection::WrongAudience { group: first.0, expected: "site-1".into() }
+            PodRejection::WrongAudience {
+                group: first.0,
+                expected: "site-1".into()
+            }
         );
         assert_eq!(reject(&[&first, &second]), PodRejection::UnknownAudience);
     }

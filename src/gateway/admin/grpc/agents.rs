@@ -5,11 +5,11 @@ use tracing::info;
 use warren_api::{
     convert, time,
     v1::{
-        Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse, ClearAgentCloneRequest,
-        ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse, GetAgentLogRequest, GetAgentRequest,
-        ListAgentsRequest, ListAgentsResponse, RevokeAgentRequest, RevokeAgentResponse,
-        SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, UpdateAgentRequest,
-        agents_server::Agents,
+        Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse,
+        ClearAgentCloneRequest, ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse,
+        GetAgentLogRequest, GetAgentRequest, ListAgentsRequest, ListAgentsResponse,
+        RevokeAgentRequest, RevokeAgentResponse, SetAgentAdminStateRequest, SetAgentTierRequest,
+        SetAgentWeightRequest, UpdateAgentRequest, agents_server::Agents,
     },
 };
 use warren_control::runtime::remove_member;
@@ -46,21 +46,28 @@ impl Agents for AdminServices {
     async fn list(&self, request: Request<ListAgentsRequest>) -> RpcResult<ListAgentsResponse> {
         let api = self.scoped_api(&request)?;
         // For a single group, the forwarding middleware has already tried the peer gateways.
-        let fanout = FanoutContext::from_request(&request).filter(|_| request.get_ref().group.is_empty());
-        Ok(Response::new(list_agents(&api, fanout, request.into_inner()).await?))
+        let fanout =
+            FanoutContext::from_request(&request).filter(|_| request.get_ref().group.is_empty());
+        Ok(Response::new(
+            list_agents(&api, fanout, request.into_inner()).await?,
+        ))
     }
 
     async fn get(&self, request: Request<GetAgentRequest>) -> RpcResult<Agent> {
         let api = self.scoped_api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
-        let overview = api.load_overview(load_agent_group(&api, &agent).await?).await?;
+        let overview = api
+            .load_overview(load_agent_group(&api, &agent).await?)
+            .await?;
         Ok(Response::new(agent_to_proto(&api, &overview, &agent)))
     }
 
     async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
         let apply = |api: ScopedApi, _, params: UpdateAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
-            let overview = api.load_overview(load_agent_group(&api, &agent).await?).await?;
+            let overview = api
+                .load_overview(load_agent_group(&api, &agent).await?)
+                .await?;
             let update = MetadataUpdate::new(
                 params.display_name.as_deref(),
                 params.external_id.as_deref(),
@@ -69,9 +76,19 @@ impl Agents for AdminServices {
             let store = api.store.checked_for_group(&overview.group)?;
             let Updated { old, new } = store.agents().update_metadata(agent.id, &update).await?;
             api.audit.record_lines(old.diff(&new));
-            Ok(agent_to_proto(&api, &overview, &AgentRecord { metadata: new, ..agent }))
+            Ok(agent_to_proto(
+                &api,
+                &overview,
+                &AgentRecord {
+                    metadata: new,
+                    ..agent
+                },
+            ))
         };
-        self.run_audited_change(request, "agents.update", apply, |params| params.agent.clone()).await
+        self.run_audited_change(request, "agents.update", apply, |params| {
+            params.agent.clone()
+        })
+        .await
     }
 
     async fn set_admin_state(
@@ -79,9 +96,13 @@ impl Agents for AdminServices {
         request: Request<SetAgentAdminStateRequest>,
     ) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentAdminStateRequest| async move {
-            let admin_state = convert::admin_state_from_proto(params.admin_state).map_err(|_| {
-                Problem::invalid_field("admin_state", "expected one of: enabled, draining, disabled")
-            })?;
+            let admin_state =
+                convert::admin_state_from_proto(params.admin_state).map_err(|_| {
+                    Problem::invalid_field(
+                        "admin_state",
+                        "expected one of: enabled, draining, disabled",
+                    )
+                })?;
             let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
             let is_guarded = admin_state != MemberAdminState::Enabled && !params.force;
             if is_guarded {
@@ -96,64 +117,97 @@ impl Agents for AdminServices {
             .await
         };
         let subject = |params: &SetAgentAdminStateRequest| {
-            let admin_state =
-                convert::admin_state_from_proto(params.admin_state).map_or("?", |state| state.into_str());
-            format!("{} {admin_state}{}", params.agent, if params.force { " (forced)" } else { "" })
+            let admin_state = convert::admin_state_from_proto(params.admin_state)
+                .map_or("?", |state| state.into_str());
+            format!(
+                "{} {admin_state}{}",
+                params.agent,
+                if params.force { " (forced)" } else { "" }
+            )
         };
-        self.run_audited_change(request, "agents.set-admin-state", apply, subject).await
+        self.run_audited_change(request, "agents.set-admin-state", apply, subject)
+            .await
     }
 
     async fn get_log(&self, request: Request<GetAgentLogRequest>) -> RpcResult<AgentLog> {
         let api = self.scoped_api(&request)?;
-        Ok(Response::new(fetch_agent_log(&api, request.into_inner()).await?))
+        Ok(Response::new(
+            fetch_agent_log(&api, request.into_inner()).await?,
+        ))
     }
 
-    async fn set_weight(&self, request: Request<SetAgentWeightRequest>) -> RpcResult<ChangeResponse> {
+    async fn set_weight(
+        &self,
+        request: Request<SetAgentWeightRequest>,
+    ) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentWeightRequest| async move {
-            let Some(weight) =
-                u16::try_from(params.weight).ok().filter(|weight| (1..=MAX_WEIGHT).contains(weight))
+            let Some(weight) = u16::try_from(params.weight)
+                .ok()
+                .filter(|weight| (1..=MAX_WEIGHT).contains(weight))
             else {
                 let message = format!("must be between 1 and {MAX_WEIGHT}");
                 return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
             };
             let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            change_settings(&api, &group, &actor, agent.id, |_, old| Ok(MemberSettings { weight, ..old }))
-                .await
+            change_settings(&api, &group, &actor, agent.id, |_, old| {
+                Ok(MemberSettings { weight, ..old })
+            })
+            .await
         };
-        let subject = |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
-        self.run_audited_change(request, "agents.set-weight", apply, subject).await
+        let subject =
+            |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
+        self.run_audited_change(request, "agents.set-weight", apply, subject)
+            .await
     }
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentTierRequest| async move {
-            let Some(tier) = u8::try_from(params.tier).ok().filter(|tier| *tier <= MAX_TIER) else {
+            let Some(tier) = u8::try_from(params.tier)
+                .ok()
+                .filter(|tier| *tier <= MAX_TIER)
+            else {
                 let message = format!("must be between 0 and {MAX_TIER}");
                 return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
             };
             let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            change_settings(&api, &group, &actor, agent.id, |_, old| Ok(MemberSettings { tier, ..old })).await
+            change_settings(&api, &group, &actor, agent.id, |_, old| {
+                Ok(MemberSettings { tier, ..old })
+            })
+            .await
         };
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
-        self.run_audited_change(request, "agents.set-tier", apply, subject).await
+        self.run_audited_change(request, "agents.set-tier", apply, subject)
+            .await
     }
 
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
         let fanout = FanoutContext::from_request(&request);
         let is_forwarded = forward::is_forwarded(&request);
-        let apply =
-            |api: ScopedApi, _, params| async move { run_drill(&api, fanout, is_forwarded, params).await };
-        let subject =
-            |params: &DrillAgentRequest| match params.duration.map_or(0, |duration| duration.seconds) {
-                0 => format!("{} (stopped)", params.agent),
-                seconds => {
-                    let mode = if params.disconnect { "disconnected" } else { "drained" };
-                    format!("{} ({mode} for {seconds}s)", params.agent)
-                }
-            };
-        self.run_audited_change(request, "agents.drill", apply, subject).await
+        let apply = |api: ScopedApi, _, params| async move {
+            run_drill(&api, fanout, is_forwarded, params).await
+        };
+        let subject = |params: &DrillAgentRequest| match params
+            .duration
+            .map_or(0, |duration| duration.seconds)
+        {
+            0 => format!("{} (stopped)", params.agent),
+            seconds => {
+                let mode = if params.disconnect {
+                    "disconnected"
+                } else {
+                    "drained"
+                };
+                format!("{} ({mode} for {seconds}s)", params.agent)
+            }
+        };
+        self.run_audited_change(request, "agents.drill", apply, subject)
+            .await
     }
 
-    async fn approve(&self, request: Request<ApproveAgentRequest>) -> RpcResult<ApproveAgentResponse> {
+    async fn approve(
+        &self,
+        request: Request<ApproveAgentRequest>,
+    ) -> RpcResult<ApproveAgentResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
             let group = load_agent_group(&api, &agent).await?;
@@ -172,7 +226,10 @@ impl Agents for AdminServices {
             // Approving an agent twice is not an error.
             Ok(ApproveAgentResponse {})
         };
-        self.run_audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
+        self.run_audited_change(request, "agents.approve", apply, |params| {
+            params.agent.clone()
+        })
+        .await
     }
 
     async fn clear_clone(
@@ -181,13 +238,22 @@ impl Agents for AdminServices {
     ) -> RpcResult<ClearAgentCloneResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: ClearAgentCloneRequest| async move {
             let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            if api.store.checked_for_group(&group)?.agents().clear_clone(agent.id).await? {
+            if api
+                .store
+                .checked_for_group(&group)?
+                .agents()
+                .clear_clone(agent.id)
+                .await?
+            {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "clone flag cleared");
                 api.audit.record_old_value("cloned");
             }
             Ok(ClearAgentCloneResponse {})
         };
-        self.run_audited_change(request, "agents.clear-clone", apply, |params| params.agent.clone()).await
+        self.run_audited_change(request, "agents.clear-clone", apply, |params| {
+            params.agent.clone()
+        })
+        .await
     }
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
@@ -195,14 +261,20 @@ impl Agents for AdminServices {
             adopt_if_forgotten_member(&api, &params.agent).await?;
             let agent = api.find_agent(&params.agent).await?;
             if !params.force {
-                ensure_not_last_available(&api, &load_agent_group(&api, &agent).await?, &agent).await?;
+                ensure_not_last_available(&api, &load_agent_group(&api, &agent).await?, &agent)
+                    .await?;
             }
             revoke_agent(&api, &actor, agent).await
         };
         let subject = |params: &RevokeAgentRequest| {
-            format!("{}{}", params.agent, if params.force { " (forced)" } else { "" })
+            format!(
+                "{}{}",
+                params.agent,
+                if params.force { " (forced)" } else { "" }
+            )
         };
-        self.run_audited_change(request, "agents.revoke", apply, subject).await
+        self.run_audited_change(request, "agents.revoke", apply, subject)
+            .await
     }
 }
 
@@ -211,7 +283,9 @@ impl Agents for AdminServices {
 ///
 /// A tenant's agents can list any ID as a member. So this needs global scope, and only one group may list it.
 async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Problem> {
-    let Ok(id) = text.parse::<AgentId>() else { return Ok(()) };
+    let Ok(id) = text.parse::<AgentId>() else {
+        return Ok(());
+    };
     if *api.store.scope() != Scope::All || api.store.agent(id).await?.is_some() {
         return Ok(());
     }
@@ -222,12 +296,26 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
         return Err(Problem::ambiguous("agent", text, &groups));
     }
     for (group, view) in views {
-        let Some(member) = view.members.get(&id) else { continue };
-        let Some(record) = api.store.group(group).await? else { continue };
+        let Some(member) = view.members.get(&id) else {
+            continue;
+        };
+        let Some(record) = api.store.group(group).await? else {
+            continue;
+        };
         let name = Name::slugify(&member.name)?;
-        let forgotten =
-            ForgottenAgent { id, group, name, key_hash: [0; 32], ephemeral: false, allow_relay: false };
-        api.store.checked_for_group(&record)?.agents().adopt(&forgotten, now_s()).await?;
+        let forgotten = ForgottenAgent {
+            id,
+            group,
+            name,
+            key_hash: [0; 32],
+            ephemeral: false,
+            allow_relay: false,
+        };
+        api.store
+            .checked_for_group(&record)?
+            .agents()
+            .adopt(&forgotten, now_s())
+            .await?;
     }
     Ok(())
 }
@@ -241,13 +329,28 @@ async fn revoke_agent(
     agent: AgentRecord,
 ) -> Result<RevokeAgentResponse, Problem> {
     let group = load_agent_group(api, &agent).await?;
-    api.store.checked_for_group(&group)?.agents().revoke(agent.id, now_s()).await?;
-    let closed_tunnels = api.context.registry.disconnect_agent(group.id, agent.id, CloseReason::Revoked);
+    api.store
+        .checked_for_group(&group)?
+        .agents()
+        .revoke(agent.id, now_s())
+        .await?;
+    let closed_tunnels =
+        api.context
+            .registry
+            .disconnect_agent(group.id, agent.id, CloseReason::Revoked);
     info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
     // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
     // join through a member that has not learned of the revocation.
-    let removal = remove_member(&api.context.registry, &*api.context.token_key, group.id, agent.id).await;
-    Ok(RevokeAgentResponse { removal_error: removal.err().unwrap_or_default() })
+    let removal = remove_member(
+        &api.context.registry,
+        &*api.context.token_key,
+        group.id,
+        agent.id,
+    )
+    .await;
+    Ok(RevokeAgentResponse {
+        removal_error: removal.err().unwrap_or_default(),
+    })
 }
 
 /// Fails if `agent` is the last one in its group that accepts sessions.
@@ -257,8 +360,10 @@ async fn ensure_not_last_available(
     agent: &AgentRecord,
 ) -> Result<(), Problem> {
     let overview = api.load_overview(group.clone()).await?;
-    let has_other_available =
-        overview.agents.iter().any(|other| other.id != agent.id && overview.accepts_sessions(other.id));
+    let has_other_available = overview
+        .agents
+        .iter()
+        .any(|other| other.id != agent.id && overview.accepts_sessions(other.id));
     if !overview.accepts_sessions(agent.id) || has_other_available {
         return Ok(());
     }
@@ -266,7 +371,11 @@ async fn ensure_not_last_available(
         "agent `{}` ({}) is the last available agent in its group; without it, new sessions would fail",
         agent.name, agent.id
     );
-    Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
+    Err(Problem::new(
+        Code::FailedPrecondition,
+        "last_healthy_agent",
+        message,
+    ))
 }
 
 async fn change_settings(
@@ -284,10 +393,16 @@ async fn change_settings(
                 format!("agent {agent} not found in this group"),
             ));
         }
-        Ok(vec![Setting::Agent(agent, change(config, config.member_settings(agent))?)])
+        Ok(vec![Setting::Agent(
+            agent,
+            change(config, config.member_settings(agent))?,
+        )])
     };
     let outcome = ConfigEditor::new(api, group, actor).run(&changes).await?;
-    Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions: 0 })
+    Ok(ChangeResponse {
+        revision: outcome.config.revision(),
+        outdated_sessions: 0,
+    })
 }
 
 pub(crate) async fn find_unrevoked_agent(
@@ -314,40 +429,75 @@ async fn load_agent_group(api: &ScopedApi, agent: &AgentRecord) -> Result<GroupR
 
 /// Checks that every resource that `agent` can reach is also served by another member. The admin states come from
 /// `config`, so that two concurrent requests cannot both pass.
-fn check_not_last_member(table: &RoutingTable, config: &SignedConfig, agent: AgentId) -> Result<(), Problem> {
+fn check_not_last_member(
+    table: &RoutingTable,
+    config: &SignedConfig,
+    agent: AgentId,
+) -> Result<(), Problem> {
     let serves = |id: &AgentId| {
         config.member_settings(*id).admin_state == MemberAdminState::Enabled
-            && table.members.get(id).is_some_and(|member| member.health.status != HealthState::Down)
+            && table
+                .members
+                .get(id)
+                .is_some_and(|member| member.health.status != HealthState::Down)
     };
-    let others: Vec<_> =
-        table.members.keys().copied().filter(|other| *other != agent && serves(other)).collect();
+    let others: Vec<_> = table
+        .members
+        .keys()
+        .copied()
+        .filter(|other| *other != agent && serves(other))
+        .collect();
     if others.is_empty() {
-        let message =
-            format!("{agent} is the last healthy agent in the group, so new sessions would fail without it");
-        return Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message));
+        let message = format!(
+            "{agent} is the last healthy agent in the group, so new sessions would fail without it"
+        );
+        return Err(Problem::new(
+            Code::FailedPrecondition,
+            "last_healthy_agent",
+            message,
+        ));
     }
     let reaches = |id, resource: &Name| {
         table.selects(id, resource) && table.resource_status(id, resource) != HealthState::Down
     };
     let is_only_here = |resource: &&Name| {
-        serves(&agent) && reaches(agent, resource) && !others.iter().any(|other| reaches(*other, resource))
+        serves(&agent)
+            && reaches(agent, resource)
+            && !others.iter().any(|other| reaches(*other, resource))
     };
-    let Some(resource) = table.resources.keys().find(is_only_here) else { return Ok(()) };
+    let Some(resource) = table.resources.keys().find(is_only_here) else {
+        return Ok(());
+    };
     let message = format!(
         "{agent} is the only agent that can serve resource `{resource}`, so new sessions to that resource would fail without it"
     );
-    Err(Problem::new(Code::FailedPrecondition, "last_agent_for_resource", message))
+    Err(Problem::new(
+        Code::FailedPrecondition,
+        "last_agent_for_resource",
+        message,
+    ))
 }
 
 fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord) -> Agent {
-    let member = overview.snapshot().and_then(|view| view.members.get(&agent.id));
-    let labels = member.into_iter().flat_map(|member| &member.attributes.labels);
-    let observed = overview.observed.as_ref().and_then(|observed| observed.members.get(&agent.id));
+    let member = overview
+        .snapshot()
+        .and_then(|view| view.members.get(&agent.id));
+    let labels = member
+        .into_iter()
+        .flat_map(|member| &member.attributes.labels);
+    let observed = overview
+        .observed
+        .as_ref()
+        .and_then(|observed| observed.members.get(&agent.id));
     let report = observed.and_then(|observed| observed.snapshot.as_deref());
     let address = api.context.registry.agent_address(agent.group, agent.id);
     Agent {
-        remote_address: address.map(|address| address.to_string()).unwrap_or_default(),
-        platform: report.map(|report| report.self_report.platform.clone()).unwrap_or_default(),
+        remote_address: address
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
+        platform: report
+            .map(|report| report.self_report.platform.clone())
+            .unwrap_or_default(),
         gateway_urls: overview.gateway_urls(agent.id),
         routing_labels: labels.map(ToString::to_string).collect(),
         display_name: agent.metadata.display_name.clone(),

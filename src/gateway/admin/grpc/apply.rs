@@ -21,14 +21,18 @@ use warren_core::{
     group::signed_config::{Setting, SignedConfig},
     id::GroupId,
     limits::quota::Quota,
-    settings::config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
+    settings::config_reader::{
+        ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml,
+    },
 };
 use warren_identity::bearer_secret;
 use warren_proxy::{
     ingress::{PortBinder, Reservation},
     registry::Registry,
 };
-use warren_store::{CallerRecord, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
+use warren_store::{
+    CallerRecord, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
+};
 
 use super::callers::derive_scram_verifier;
 use crate::{
@@ -64,14 +68,25 @@ pub(super) async fn dry_run(
     actor: &Actor,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    match load_and_plan(state, actor, "document", request).await?.1.map(|(plan, _)| plan) {
+    match load_and_plan(state, actor, "document", request)
+        .await?
+        .1
+        .map(|(plan, _)| plan)
+    {
         Ok(SetupPlan { steps, groups, .. }) => {
             let pending_groups = list_pending_groups(&state.context.registry, groups);
-            Ok(ApplyResponse { changes: merge_changes(steps), pending_groups, ..ApplyResponse::default() })
+            Ok(ApplyResponse {
+                changes: merge_changes(steps),
+                pending_groups,
+                ..ApplyResponse::default()
+            })
         }
         Err(error) => {
             let errors = error.problems.into_iter().map(error_to_proto).collect();
-            Ok(ApplyResponse { errors, ..ApplyResponse::default() })
+            Ok(ApplyResponse {
+                errors,
+                ..ApplyResponse::default()
+            })
         }
     }
 }
@@ -84,8 +99,17 @@ pub(crate) async fn run(
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
     let (current, planned) = load_and_plan(state, actor, origin, request).await?;
-    let (SetupPlan { mut steps, ports, groups }, mut held) =
-        planned.map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
+    let (
+        SetupPlan {
+            mut steps,
+            ports,
+            groups,
+        },
+        mut held,
+    ) = planned.map_err(|error| Problem {
+        field: Some("document".into()),
+        ..Problem::invalid(error)
+    })?;
     for claim in &ports {
         free_port_of_another_group(state, actor, &current, claim).await?;
     }
@@ -99,12 +123,20 @@ pub(crate) async fn run(
         }
         run_step(state, actor, step).await?;
     }
-    let online =
-        current.groups.iter().filter(|group| !group.is_offline).map(|group| group.record.id).collect();
+    let online = current
+        .groups
+        .iter()
+        .filter(|group| !group.is_offline)
+        .map(|group| group.record.id)
+        .collect();
     wait_for_pending_changes(state, declared, online).await;
     let pending_groups = list_pending_groups(&state.context.registry, groups);
     create_callers_or_none(state, actor, generated).await?;
-    Ok(ApplyResponse { changes: merge_changes(steps), pending_groups, ..ApplyResponse::default() })
+    Ok(ApplyResponse {
+        changes: merge_changes(steps),
+        pending_groups,
+        ..ApplyResponse::default()
+    })
 }
 
 /// Reads the current state, and plans the document against it on a worker thread.
@@ -131,31 +163,57 @@ async fn load_and_plan(
 async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<(), Problem> {
     let api = ScopedApi::new(&state.context, actor);
     let result = Box::pin(carry_out(&api, actor, step)).await;
-    let action = method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
+    let action = method_table::find_spec(step.operation.method())
+        .map(method_table::MethodSpec::audit_action);
     let subject = match &step.operation {
-        Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => group.label(),
+        Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => {
+            group.label()
+        }
         Operation::DeleteCaller(caller) | Operation::DeleteRenamedCaller(caller) => caller.label(),
-        _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
+        _ => step
+            .changes
+            .first()
+            .map(|change| change.name.clone())
+            .unwrap_or_default(),
     };
     if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
         api.audit.record_line(MAYBE_APPLIED_LINE.to_owned());
     }
-    let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
-    state.audit_user_action(&actor.0, api.audit.take(), &action.unwrap_or_default(), &subject, outcome).await;
+    let outcome = result
+        .as_ref()
+        .copied()
+        .map_err(|problem| problem.message.as_str());
+    state
+        .audit_user_action(
+            &actor.0,
+            api.audit.take(),
+            &action.unwrap_or_default(),
+            &subject,
+            outcome,
+        )
+        .await;
     result.map_err(|problem| {
-        let message = format!("{subject}: {problem}; earlier changes were made, so apply the document again");
+        let message =
+            format!("{subject}: {problem}; earlier changes were made, so apply the document again");
         Problem { message, ..problem }
     })
 }
 
 /// Creates the callers with generated tokens. After a failure, deletes them again: nobody would learn their
 /// tokens, and the next run would leave them as they are.
-async fn create_callers_or_none(state: &ApiState, actor: &Actor, steps: &mut [Step]) -> Result<(), Problem> {
+async fn create_callers_or_none(
+    state: &ApiState,
+    actor: &Actor,
+    steps: &mut [Step],
+) -> Result<(), Problem> {
     let mut created = Vec::new();
     for step in steps {
         if let Err(problem) = run_step(state, actor, step).await {
             for caller in created {
-                let mut undo = Step { operation: Operation::DeleteCaller(caller), changes: Vec::new() };
+                let mut undo = Step {
+                    operation: Operation::DeleteCaller(caller),
+                    changes: Vec::new(),
+                };
                 // This failure has an audit entry, and the first one is the cause.
                 let _ = run_step(state, actor, &mut undo).await;
             }
@@ -176,14 +234,27 @@ async fn free_port_of_another_group(
     current: &CurrentState,
     claim: &PortClaim,
 ) -> Result<(), Problem> {
-    let Some((owner, name)) = claim.previous_owner.as_ref().filter(|(owner, _)| *owner != claim.owner.group)
+    let Some((owner, name)) = claim
+        .previous_owner
+        .as_ref()
+        .filter(|(owner, _)| *owner != claim.owner.group)
     else {
         return Ok(());
     };
-    let Some(owner) = current.groups.iter().find(|group| group.record.id == *owner) else { return Ok(()) };
+    let Some(owner) = current
+        .groups
+        .iter()
+        .find(|group| group.record.id == *owner)
+    else {
+        return Ok(());
+    };
     let ingress = &state.context.ingress;
-    let Some(resource_type) =
-        state.context.registry.routing_table(owner.record.id).config.resource_type(name)
+    let Some(resource_type) = state
+        .context
+        .registry
+        .routing_table(owner.record.id)
+        .config
+        .resource_type(name)
     else {
         return Ok(());
     };
@@ -193,8 +264,11 @@ async fn free_port_of_another_group(
         resource: name.clone(),
         resource_type,
     };
-    let spare =
-        ingress.port_binder().await?.reserve(&moved, (claim.address.ip(), 0).into(), false)?.address();
+    let spare = ingress
+        .port_binder()
+        .await?
+        .reserve(&moved, (claim.address.ip(), 0).into(), false)?
+        .address();
     let listen = ListenAddress::from_local(spare, state.context.config.ingress.host);
     let changes = |config: &SignedConfig| {
         Ok(config
@@ -204,7 +278,11 @@ async fn free_port_of_another_group(
             .collect())
     };
     let api = ScopedApi::new(&state.context, actor);
-    ConfigEditor::new(&api, &owner.record, actor).deferred().run(&changes).await.map(drop)
+    ConfigEditor::new(&api, &owner.record, actor)
+        .deferred()
+        .run(&changes)
+        .await
+        .map(drop)
 }
 
 /// Returns the labels of those `groups` that have pending changes, in order.
@@ -213,7 +291,11 @@ fn list_pending_groups(registry: &Registry, groups: BTreeMap<GroupId, String>) -
         let table = registry.routing_table(*id);
         table.installed_revision < table.revision
     });
-    pending.map(|(_, label)| label).collect::<BTreeSet<_>>().into_iter().collect()
+    pending
+        .map(|(_, label)| label)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 /// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one change to users.
@@ -223,7 +305,9 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
     for Step { operation, changes } in steps {
         let is_metadata = matches!(operation, Operation::UpdateResourceMetadata(..));
         for change in changes {
-            let position = *positions.entry((change.kind, change.name.clone())).or_insert(merged.len());
+            let position = *positions
+                .entry((change.kind, change.name.clone()))
+                .or_insert(merged.len());
             match merged.get_mut(position) {
                 Some(earlier) if is_metadata => earlier.diff.extend(change.diff),
                 _ => merged.push(change),
@@ -237,22 +321,43 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
 async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: BTreeSet<GroupId>) {
     let deadline = Instant::now() + INSTALL_TIMEOUT;
     for Step { operation, changes } in steps {
-        let Operation::SetConfig { group, .. } = operation else { continue };
+        let Operation::SetConfig { group, .. } = operation else {
+            continue;
+        };
         let handle = state.context.control.group(group.id);
         let revision = handle.read(|controller| controller.config().revision());
-        let deadline = if online.contains(&group.id) { deadline } else { Instant::now() };
-        let is_installed =
-            handle.wait_until(deadline, |controller| controller.installed_revision() >= revision).await;
-        changes.iter_mut().for_each(|change| change.pending = !is_installed);
+        let deadline = if online.contains(&group.id) {
+            deadline
+        } else {
+            Instant::now()
+        };
+        let is_installed = handle
+            .wait_until(deadline, |controller| {
+                controller.installed_revision() >= revision
+            })
+            .await;
+        changes
+            .iter_mut()
+            .for_each(|change| change.pending = !is_installed);
     }
 }
 
-pub(super) fn error_to_proto(ConfigProblem { path, message, location }: ConfigProblem) -> DocumentError {
+pub(super) fn error_to_proto(
+    ConfigProblem {
+        path,
+        message,
+        location,
+    }: ConfigProblem,
+) -> DocumentError {
     let line = match location {
         ProblemLocation::Line { line, .. } => u32::try_from(line).unwrap_or_default(),
         ProblemLocation::Unknown | ProblemLocation::Override => 0,
     };
-    DocumentError { line, path, message }
+    DocumentError {
+        line,
+        path,
+        message,
+    }
 }
 
 async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
@@ -271,11 +376,21 @@ async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
         // Converting every group's config takes long enough to stall the sessions on this thread.
         tokio::task::yield_now().await;
         let config = api.routing_table(&record).config.clone();
-        let assigned = config.resources().filter(|(_, known)| known.listen.port != 0);
+        let assigned = config
+            .resources()
+            .filter(|(_, known)| known.listen.port != 0);
         let listen = assigned
-            .map(|(name, known)| (name.clone(), api.context.ingress.local_address(known.listen)))
+            .map(|(name, known)| {
+                (
+                    name.clone(),
+                    api.context.ingress.local_address(known.listen),
+                )
+            })
             .collect();
-        let own: Vec<_> = agents.iter().filter(|it| it.group == record.id && !it.is_revoked()).collect();
+        let own: Vec<_> = agents
+            .iter()
+            .filter(|it| it.group == record.id && !it.is_revoked())
+            .collect();
         let is_at_peer = !api.context.registry.can_serve_locally(record.id)
             && own.iter().any(|agent| connected.contains(&agent.id));
         let is_writable = api.routing_table(&record).quorum;
@@ -297,10 +412,23 @@ async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
         .await?
         .into_iter()
         .partition(|caller| api.store.scope().contains(&caller.scope));
-    let mut other_tokens: BTreeSet<_> = api.store.users().await?.iter().map(|user| user.token.hash).collect();
+    let mut other_tokens: BTreeSet<_> = api
+        .store
+        .users()
+        .await?
+        .iter()
+        .map(|user| user.token.hash)
+        .collect();
     other_tokens.extend(other_callers.iter().map(|caller| caller.token_hash));
     let revocations = store.revocations().journal().clone();
-    Ok(CurrentState { customers, groups, callers, other_tokens, revocations, resource_metadata })
+    Ok(CurrentState {
+        customers,
+        groups,
+        callers,
+        other_tokens,
+        revocations,
+        resource_metadata,
+    })
 }
 
 /// Also returns the plan's ports, bound, so that nothing takes them before their step.
@@ -314,7 +442,11 @@ fn plan_document(
 ) -> PlanResult {
     let tree = parse_yaml(origin, &request.document)?;
     // With `prune`, a truncated file would otherwise delete everything.
-    if tree.is_null() || tree.as_object().is_some_and(|keys| keys.values().all(serde_json::Value::is_null)) {
+    if tree.is_null()
+        || tree
+            .as_object()
+            .is_some_and(|keys| keys.values().all(serde_json::Value::is_null))
+    {
         return Err(ConfigError::for_document(
             origin,
             "the document is empty; to declare nothing, write `groups: {}`",
@@ -324,8 +456,14 @@ fn plan_document(
     let document = SetupDocument::read(tree, &request.values, &problems);
     let user = &actor.0;
     let config = &*api.context.config;
-    let planner =
-        Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
+    let planner = Planner {
+        current,
+        user,
+        config,
+        prune: request.prune,
+        now_s: now_s(),
+        problems: &problems,
+    };
     let plan = planner.plan(&document);
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for claim in &plan.ports {
@@ -343,7 +481,9 @@ fn plan_document(
             break;
         }
     }
-    problems.into_result(origin, (plan, held)).map_err(|error| error.with_line_numbers(&request.document))
+    problems
+        .into_result(origin, (plan, held))
+        .map_err(|error| error.with_line_numbers(&request.document))
 }
 
 async fn carry_out(
@@ -352,9 +492,9 @@ async fn carry_out(
     Step { operation, changes }: &mut Step,
 ) -> Result<(), Problem> {
     let scope = match &*operation {
-        Operation::CreateCustomer(_) | Operation::UpdateCustomer(..) | Operation::DeleteCustomer(_) => {
-            Scope::All
-        }
+        Operation::CreateCustomer(_)
+        | Operation::UpdateCustomer(..)
+        | Operation::DeleteCustomer(_) => Scope::All,
         Operation::CreateGroup(group)
         | Operation::UpdateGroup(group, _)
         | Operation::UpdateResourceMetadata(group, _)
@@ -379,29 +519,51 @@ async fn carry_out(
             drop(store.customers().update(customer.id, update).await?)
         }
         Operation::UpdateGroup(group, update) => {
-            store.groups().update(group.id, update, Some(group.expected_agents)).await?;
+            store
+                .groups()
+                .update(group.id, update, Some(group.expected_agents))
+                .await?;
             api.context.registry.directory().set_group_record(group);
         }
         Operation::UpdateResourceMetadata(group, updates) => {
             for (name, update) in updates {
                 // The plan has checked that the current owner of the external ID is releasing it.
-                store.resource_metadata().update(group.id, name, update, |_| false).await?;
+                store
+                    .resource_metadata()
+                    .update(group.id, name, update, |_| false)
+                    .await?;
             }
         }
         Operation::SetServiceAccounts(group, rules) => {
-            store.groups().set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?).await?;
+            store
+                .groups()
+                .set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?)
+                .await?;
         }
-        Operation::SetConfig { group, patch, listen } => {
+        Operation::SetConfig {
+            group,
+            patch,
+            listen,
+        } => {
             let changes = |config: &SignedConfig| {
                 Ok(patch.to_settings(config, listen, api.context.config.ingress.host))
             };
             // The edit records its own diff.
-            return ConfigEditor::new(api, group, actor).deferred().run(&changes).await.map(drop);
+            return ConfigEditor::new(api, group, actor)
+                .deferred()
+                .run(&changes)
+                .await
+                .map(drop);
         }
         Operation::CreateCaller(caller, declared) => {
             api.check_quota(Quota::Callers, 1).await?;
-            let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
-            store.callers().create(&with_token(caller, &token).await?).await?;
+            let token = declared
+                .clone()
+                .unwrap_or_else(bearer_secret::generate_secret);
+            store
+                .callers()
+                .create(&with_token(caller, &token).await?)
+                .await?;
             if let (None, Some(change)) = (declared, changes.first_mut()) {
                 change.token = token;
             }
@@ -411,19 +573,35 @@ async fn carry_out(
             store.callers().update(caller).await?;
             api.audit.record_commit();
             if let Some(token) = token {
-                store.callers().rotate_token(&with_token(caller, token).await?).await?;
+                store
+                    .callers()
+                    .rotate_token(&with_token(caller, token).await?)
+                    .await?;
             }
         }
         Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
         Operation::DeleteRenamedCaller(caller) => store.callers().delete_for_rename(caller).await?,
         Operation::DeleteGroup(group) => {
-            delete_group(api, DeleteGroupRequest { group: group.id.to_string(), force: false }).await?;
+            delete_group(
+                api,
+                DeleteGroupRequest {
+                    group: group.id.to_string(),
+                    force: false,
+                },
+            )
+            .await?;
         }
-        Operation::DeleteCustomer(customer) => store.customers().delete(customer.id, now_s()).await?,
+        Operation::DeleteCustomer(customer) => {
+            store.customers().delete(customer.id, now_s()).await?
+        }
     }
     for change in &*changes {
         for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-            api.audit.record_line(format!("{sign} {} {} {value}", change.kind().json_name(), change.name));
+            api.audit.record_line(format!(
+                "{sign} {} {} {value}",
+                change.kind().json_name(),
+                change.name
+            ));
         }
     }
     Ok(())
@@ -431,5 +609,9 @@ async fn carry_out(
 
 async fn with_token(caller: &CallerRecord, token: &str) -> Result<CallerRecord, Problem> {
     let scram_verifier = Some(derive_scram_verifier(token).await?);
-    Ok(CallerRecord { token_hash: bearer_secret::hash_secret(token), scram_verifier, ..caller.clone() })
+    Ok(CallerRecord {
+        token_hash: bearer_secret::hash_secret(token),
+        scram_verifier,
+        ..caller.clone()
+    })
 }

@@ -51,14 +51,20 @@ impl Audit for AdminServices {
             })
         };
         let page_size = filter.limit as usize;
-        let mut entries = api.store.query_audit_log(filter).await.map_err(Problem::from)?;
+        let mut entries = api
+            .store
+            .query_audit_log(filter)
+            .await
+            .map_err(Problem::from)?;
         let found = entries.len();
         let mut bytes = 0;
         entries.retain(|entry| {
             bytes += entry.size_bytes();
             bytes <= MAX_PAGE_BYTES
         });
-        let last = entries.last().filter(|_| found == page_size || entries.len() < found);
+        let last = entries
+            .last()
+            .filter(|_| found == page_size || entries.len() < found);
         let next_page_token = last.map(|last| last.number.to_string()).unwrap_or_default();
         let agents = api.store.agents().await.map_err(Problem::from)?;
         let agents: BTreeMap<_, _> = agents.iter().map(|agent| (agent.id, agent)).collect();
@@ -76,21 +82,28 @@ impl Audit for AdminServices {
             customer: entry.customer_name,
             group: entry.group_name,
         });
-        Ok(Response::new(ListAuditResponse { entries: entries.collect(), next_page_token }))
+        Ok(Response::new(ListAuditResponse {
+            entries: entries.collect(),
+            next_page_token,
+        }))
     }
 }
 
 /// Returns `None` for an empty filter. Control characters are rejected, because PostgreSQL fails on a NUL.
 fn parse_text_filter(field: &str, text: String) -> Result<Option<String>, Problem> {
     if text.chars().count() > MAX_FILTER_CHARS || text.contains(char::is_control) {
-        let message = format!("must have at most {MAX_FILTER_CHARS} characters, and no control characters");
+        let message =
+            format!("must have at most {MAX_FILTER_CHARS} characters, and no control characters");
         return Err(Problem::invalid_field(field, message));
     }
     Ok(Some(text).filter(|text| !text.is_empty()))
 }
 
 /// Returns the ID and name of the entry's customer, its group, and those of `agents` that it mentions.
-fn names_by_id(entry: &AuditRecord, agents: &BTreeMap<AgentId, &AgentRecord>) -> Vec<(String, String)> {
+fn names_by_id(
+    entry: &AuditRecord,
+    agents: &BTreeMap<AgentId, &AgentRecord>,
+) -> Vec<(String, String)> {
     let group_label = match entry.customer_name.as_str() {
         "" => entry.group_name.clone(),
         customer => format!("{customer}/{}", entry.group_name),

@@ -8,8 +8,8 @@ use warren_api::{
     time,
     v1::{
         self, Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse,
-        GetCallerRequest, ListCallersRequest, ListCallersResponse, RotateCallerRequest, UpdateCallerRequest,
-        callers_server::Callers,
+        GetCallerRequest, ListCallersRequest, ListCallersResponse, RotateCallerRequest,
+        UpdateCallerRequest, callers_server::Callers,
     },
 };
 use warren_core::{
@@ -50,8 +50,9 @@ impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: CreateCallerRequest| async move {
             if params.name.starts_with(SCRAM_USER_PREFIX) {
-                let message =
-                    format!("must not start with `{SCRAM_USER_PREFIX}`, which is reserved for SCRAM logins");
+                let message = format!(
+                    "must not start with `{SCRAM_USER_PREFIX}`, which is reserved for SCRAM logins"
+                );
                 return Err(Problem::invalid_field("name", message));
             }
             let scope = match params.customer.as_str() {
@@ -76,27 +77,36 @@ impl Callers for AdminServices {
                 creator: Some(Creator::from(&actor.0)),
                 dedicated_port: parse_port_sources(&params)?,
             };
-            let ports = save_caller(&api, None, &caller).await.map_err(|mut problem| {
-                let name = caller.label();
-                if problem.code == Code::AlreadyExists {
-                    problem.message = format!("caller `{name}` already exists");
-                }
-                problem
-            })?;
+            let ports = save_caller(&api, None, &caller)
+                .await
+                .map_err(|mut problem| {
+                    let name = caller.label();
+                    if problem.code == Code::AlreadyExists {
+                        problem.message = format!("caller `{name}` already exists");
+                    }
+                    problem
+                })?;
             api.audit.set_scope(caller.scope.clone());
             api.audit.record_new_value(format_args!(
                 "caller {}, {}",
                 caller.id,
                 describe_expiry(caller.expires_s)
             ));
-            params.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
+            params
+                .allow
+                .iter()
+                .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
             if let Some(sources) = &caller.dedicated_port {
                 // Viewers can read the audit log, so it omits the port numbers.
-                api.audit.record_new_value(format_args!("dedicated ports, sources {sources}"));
+                api.audit
+                    .record_new_value(format_args!("dedicated ports, sources {sources}"));
             }
             build_token_response(&api, caller, &ports, token).await
         };
-        self.run_audited_change(request, "callers.create", apply, |params| params.name.clone()).await
+        self.run_audited_change(request, "callers.create", apply, |params| {
+            params.name.clone()
+        })
+        .await
     }
 
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
@@ -110,29 +120,45 @@ impl Callers for AdminServices {
                 .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
             caller.allow = parse_grants(&api, &params.allow, &caller.scope).await?;
             // A token that predates the maximum lifetime must not gain access that lasts longer.
-            let expires_s = cap_expiry(caller.expires_s, api.context.config.max_caller_lifetime, now_s());
+            let expires_s = cap_expiry(
+                caller.expires_s,
+                api.context.config.max_caller_lifetime,
+                now_s(),
+            );
             if expires_s != caller.expires_s {
-                api.audit.record_old_value(describe_expiry(caller.expires_s));
+                api.audit
+                    .record_old_value(describe_expiry(caller.expires_s));
                 caller.expires_s = expires_s;
-                api.audit.record_new_value(describe_expiry(caller.expires_s));
+                api.audit
+                    .record_new_value(describe_expiry(caller.expires_s));
             }
             let ports = save_caller(&api, Some(&previous), &caller).await?;
             let caller = caller_to_proto(&api, &caller, &groups, &ports);
-            caller.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
+            caller
+                .allow
+                .iter()
+                .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
             Ok(caller)
         };
-        self.run_audited_change(request, "callers.update", apply, |params| params.caller.clone()).await
+        self.run_audited_change(request, "callers.update", apply, |params| {
+            params.caller.clone()
+        })
+        .await
     }
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: RotateCallerRequest| async move {
             let previous = api.find_caller(&params.caller).await?;
-            api.check_quota(Quota::Callers, previous.is_expired(now_s()).into()).await?;
+            api.check_quota(Quota::Callers, previous.is_expired(now_s()).into())
+                .await?;
             let mut caller = previous.clone();
-            api.audit.record_old_value(describe_expiry(caller.expires_s));
+            api.audit
+                .record_old_value(describe_expiry(caller.expires_s));
             let token = bearer_secret::generate_secret();
             let now_s = now_s();
-            let previous_ttl_s = caller.expires_s.map(|expires_s| expires_s.saturating_sub(caller.created_s));
+            let previous_ttl_s = caller
+                .expires_s
+                .map(|expires_s| expires_s.saturating_sub(caller.created_s));
             caller.expires_s = caller_token_expiry(&api, params.ttl, previous_ttl_s, now_s)?;
             caller.creator = Some(Creator::from(&actor.0));
             caller.token_hash = bearer_secret::hash_secret(&token);
@@ -140,10 +166,14 @@ impl Callers for AdminServices {
             caller.is_token_declared = false;
             caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
             let ports = save_caller(&api, Some(&previous), &caller).await?;
-            api.audit.record_new_value(describe_expiry(caller.expires_s));
+            api.audit
+                .record_new_value(describe_expiry(caller.expires_s));
             build_token_response(&api, caller, &ports, token).await
         };
-        self.run_audited_change(request, "callers.rotate", apply, |params| params.caller.clone()).await
+        self.run_audited_change(request, "callers.rotate", apply, |params| {
+            params.caller.clone()
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListCallersRequest>) -> RpcResult<ListCallersResponse> {
@@ -153,22 +183,35 @@ impl Callers for AdminServices {
         let mut callers = api.store.callers().await.map_err(Problem::from)?;
         callers.retain(|caller| caller.label().contains(&params.search));
         let total = pagination::count_u32(&callers);
-        let next = pagination::paginate(&mut callers, params.page_size, &params.page_token, |caller| {
-            pagination::scoped_name_sort_key(&caller.scope, &caller.name)
-        })?;
+        let next = pagination::paginate(
+            &mut callers,
+            params.page_size,
+            &params.page_token,
+            |caller| pagination::scoped_name_sort_key(&caller.scope, &caller.name),
+        )?;
         let ports = visible_ports(&api, &Actor::from_request(&request)?, &callers).await?;
         let ports_of = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
-        let callers =
-            callers.iter().map(|caller| caller_to_proto(&api, caller, &groups, ports_of(caller))).collect();
-        Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
+        let callers = callers
+            .iter()
+            .map(|caller| caller_to_proto(&api, caller, &groups, ports_of(caller)))
+            .collect();
+        Ok(Response::new(ListCallersResponse {
+            callers,
+            next_page_token: next,
+            total_size: total,
+        }))
     }
 
     async fn get(&self, request: Request<GetCallerRequest>) -> RpcResult<Caller> {
         let api = self.scoped_api(&request)?;
         let caller = api.find_caller(&request.get_ref().caller).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
-        let mut ports =
-            visible_ports(&api, &Actor::from_request(&request)?, std::slice::from_ref(&caller)).await?;
+        let mut ports = visible_ports(
+            &api,
+            &Actor::from_request(&request)?,
+            std::slice::from_ref(&caller),
+        )
+        .await?;
         Ok(Response::new(caller_to_proto(
             &api,
             &caller,
@@ -177,7 +220,10 @@ impl Callers for AdminServices {
         )))
     }
 
-    async fn delete(&self, request: Request<DeleteCallerRequest>) -> RpcResult<DeleteCallerResponse> {
+    async fn delete(
+        &self,
+        request: Request<DeleteCallerRequest>,
+    ) -> RpcResult<DeleteCallerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCallerRequest| async move {
             let caller = api.find_caller(&params.caller).await?;
             let store = api.store.checked_for_scope(&caller.scope)?;
@@ -185,10 +231,14 @@ impl Callers for AdminServices {
                 Some(_) => api.context.ingress.release_ports(caller.id).await?,
                 None => store.callers().delete(caller.id).await?,
             }
-            api.audit.record_old_value(format_args!("caller {}", caller.id));
+            api.audit
+                .record_old_value(format_args!("caller {}", caller.id));
             Ok(DeleteCallerResponse {})
         };
-        self.run_audited_change(request, "callers.delete", apply, |params| params.caller.clone()).await
+        self.run_audited_change(request, "callers.delete", apply, |params| {
+            params.caller.clone()
+        })
+        .await
     }
 }
 
@@ -200,15 +250,22 @@ async fn save_caller(
 ) -> Result<Vec<DedicatedPort>, Problem> {
     let callers = api.store.checked_for_scope(&caller.scope)?.callers();
     if caller.dedicated_port.is_some() {
-        if let Some(index) = caller.allow.iter().position(|grant| grant.resource.is_none()) {
-            let message = "must name one resource, because the caller has a dedicated port for each";
+        if let Some(index) = caller
+            .allow
+            .iter()
+            .position(|grant| grant.resource.is_none())
+        {
+            let message =
+                "must name one resource, because the caller has a dedicated port for each";
             return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
         }
         return Ok(api.context.ingress.lease_ports(previous, caller).await?);
     }
     match previous {
         None => callers.create(caller).await?,
-        Some(previous) if previous.token_hash == caller.token_hash => callers.update(caller).await?,
+        Some(previous) if previous.token_hash == caller.token_hash => {
+            callers.update(caller).await?
+        }
         Some(_) => callers.rotate_token(caller).await?,
     }
     Ok(Vec::new())
@@ -220,8 +277,9 @@ async fn visible_ports(
     Actor(user): &Actor,
     callers: &[CallerRecord],
 ) -> Result<BTreeMap<CallerId, Vec<DedicatedPort>>, Problem> {
-    let dedicated =
-        callers.iter().filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
+    let dedicated = callers
+        .iter()
+        .filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
     let mut ports: BTreeMap<_, _> = dedicated.map(|caller| (caller.id, Vec::new())).collect();
     if user.role < UserRole::Operator || ports.is_empty() {
         return Ok(BTreeMap::new());
@@ -249,11 +307,16 @@ fn caller_token_expiry(
     let ttl_s = validate::duration_seconds("ttl", ttl, MAX_CALLER_LIFETIME)?;
     let max = api.context.config.max_caller_lifetime;
     if let Some(max) = max.filter(|max| ttl_s > Some(max.as_secs())) {
-        let message =
-            format!("must be at most {}, this gateway's maximum caller lifetime", format_duration(max));
+        let message = format!(
+            "must be at most {}, this gateway's maximum caller lifetime",
+            format_duration(max)
+        );
         return Err(Problem::invalid_field("ttl", message));
     }
-    let expires_s = ttl_s.or(default_s).filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl);
+    let expires_s = ttl_s
+        .or(default_s)
+        .filter(|ttl| *ttl > 0)
+        .map(|ttl| now_s + ttl);
     Ok(cap_expiry(expires_s, max, now_s))
 }
 
@@ -271,16 +334,24 @@ async fn parse_grants(
     let mut grants = Vec::new();
     for (index, text) in entries.iter().enumerate() {
         let field = format!("allow[{index}]");
-        let invalid =
-            || Problem::invalid_field(&field, format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"));
-        let (group, resource) =
-            text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(invalid)?;
+        let invalid = || {
+            Problem::invalid_field(
+                &field,
+                format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"),
+            )
+        };
+        let (group, resource) = text
+            .rsplit_once('/')
+            .filter(|(group, _)| !group.is_empty())
+            .ok_or_else(invalid)?;
         let group = find_granted_group(api, group, scope).await?;
         // The lookup assigned the audit entry to the group, whose users must not see the other grants.
         api.audit.set_scope(scope.clone());
         if !scope.contains_group(&group) {
-            let message =
-                format!("group `{}` does not belong to the same customer as the caller", group.label());
+            let message = format!(
+                "group `{}` does not belong to the same customer as the caller",
+                group.label()
+            );
             return Err(Problem::invalid_field(&field, message));
         }
         let resource = match resource {
@@ -295,13 +366,20 @@ async fn parse_grants(
         {
             return Err(Problem::not_found("resource", text));
         }
-        grants.push(ResourceGrant { group: group.id, resource });
+        grants.push(ResourceGrant {
+            group: group.id,
+            resource,
+        });
     }
     Ok(grants)
 }
 
 /// Finds a group, preferring one of the caller's own customer. Many customers use the same group name.
-async fn find_granted_group(api: &ScopedApi, text: &str, scope: &Scope) -> Result<GroupRecord, Problem> {
+async fn find_granted_group(
+    api: &ScopedApi,
+    text: &str,
+    scope: &Scope,
+) -> Result<GroupRecord, Problem> {
     if let Scope::Customer(customer) = scope
         && !text.contains('/')
         && text.parse::<GroupId>().is_err()
@@ -322,7 +400,11 @@ async fn build_token_response(
 ) -> Result<CallerToken, Problem> {
     let groups = api.store.groups().await?;
     let endpoints = list_endpoints(api, &caller, &groups, ports, &token);
-    Ok(CallerToken { caller: Some(caller_to_proto(api, &caller, &groups, ports)), token, endpoints })
+    Ok(CallerToken {
+        caller: Some(caller_to_proto(api, &caller, &groups, ports)),
+        token,
+        endpoints,
+    })
 }
 
 fn caller_to_proto(
@@ -333,9 +415,17 @@ fn caller_to_proto(
 ) -> Caller {
     let path = |id: GroupId, resource: &str| {
         let group = groups.iter().find(|group| group.id == id);
-        format!("{}/{resource}", group.map_or_else(|| id.to_string(), GroupRecord::label))
+        format!(
+            "{}/{resource}",
+            group.map_or_else(|| id.to_string(), GroupRecord::label)
+        )
     };
-    let grant = |grant: &ResourceGrant| path(grant.group, grant.resource.as_ref().map_or("*", Name::as_str));
+    let grant = |grant: &ResourceGrant| {
+        path(
+            grant.group,
+            grant.resource.as_ref().map_or("*", Name::as_str),
+        )
+    };
     let port = |port: &DedicatedPort| v1::DedicatedPort {
         resource: path(port.group, port.resource.as_str()),
         host: dedicated_host(api),
@@ -349,7 +439,11 @@ fn caller_to_proto(
         expire_time: caller.expires_s.and_then(time::from_seconds),
         created_by: creator_name(caller.creator.as_ref()),
         dedicated_port: caller.dedicated_port.is_some(),
-        allowed_networks: caller.dedicated_port.as_ref().map(SourceAcl::cidr_ranges).unwrap_or_default(),
+        allowed_networks: caller
+            .dedicated_port
+            .as_ref()
+            .map(SourceAcl::cidr_ranges)
+            .unwrap_or_default(),
         dedicated_ports: ports.iter().map(port).collect(),
     }
 }
@@ -367,7 +461,10 @@ pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem
 /// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means never, and
 /// a `max` of `None` means no cap.
 pub(super) fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
-    expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
+    expires_s
+        .into_iter()
+        .chain(max.map(|max| now_s + max.as_secs()))
+        .min()
 }
 
 /// Returns who may connect to a new caller's dedicated ports, or `None` if it is to have none.
@@ -378,14 +475,26 @@ fn parse_port_sources(params: &CreateCallerRequest) -> Result<Option<SourceAcl>,
         (false, _) => Err(Problem::invalid_field(FIELD, "requires `dedicated_port`")),
         (true, 0) => Ok(Some(SourceAcl::Open)),
         (true, 1..=MAX_NETWORKS) => {
-            let networks = params.allowed_networks.iter().enumerate().map(|(index, text)| {
-                let message = || format!("invalid network `{text}`, expected an IP address or a CIDR range");
-                parse_network(text)
-                    .ok_or_else(|| Problem::invalid_field(&format!("{FIELD}[{index}]"), message()))
-            });
-            Ok(Some(SourceAcl::Networks(networks.collect::<Result<_, _>>()?)))
+            let networks = params
+                .allowed_networks
+                .iter()
+                .enumerate()
+                .map(|(index, text)| {
+                    let message = || {
+                        format!("invalid network `{text}`, expected an IP address or a CIDR range")
+                    };
+                    parse_network(text).ok_or_else(|| {
+                        Problem::invalid_field(&format!("{FIELD}[{index}]"), message())
+                    })
+                });
+            Ok(Some(SourceAcl::Networks(
+                networks.collect::<Result<_, _>>()?,
+            )))
         }
-        (true, _) => Err(Problem::invalid_field(FIELD, format!("must have at most {MAX_NETWORKS} entries"))),
+        (true, _) => Err(Problem::invalid_field(
+            FIELD,
+            format!("must have at most {MAX_NETWORKS} entries"),
+        )),
     }
 }
 
@@ -400,6 +509,9 @@ mod tests {
             [None, Some(110), Some(900)].map(|expiry| cap_expiry(expiry, max, 100)),
             [160, 110, 160].map(Some)
         );
-        assert_eq!([None, Some(900)].map(|expiry| cap_expiry(expiry, None, 100)), [None, Some(900)]);
+        assert_eq!(
+            [None, Some(900)].map(|expiry| cap_expiry(expiry, None, 100)),
+            [None, Some(900)]
+        );
     }
 }

@@ -49,83 +49,138 @@ impl Config for AdminServices {
             true => config.to_document(),
             false => document_at(&api, &group, revision).await?,
         };
-        let document = self.state.documents.run(api.store.scope(), move || document.to_yaml()).await?;
+        let document = self
+            .state
+            .documents
+            .run(api.store.scope(), move || document.to_yaml())
+            .await?;
         Ok(Response::new(ConfigDocument { revision, document }))
     }
 
     async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
         let workers = self.state.documents.clone();
-        let apply =
-            |api: ScopedApi, actor, params: SetConfigRequest| async move {
-                let group = api.find_group(&params.group).await?;
-                // Parse it first, so that all errors are reported at once, even if the group is unreachable.
-                let text = params.document;
-                let parsed =
-                    workers.run(api.store.scope(), move || GroupDocument::parse("config", &text)).await?;
-                let document = parsed
-                    .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
-                let ingress = &api.context.config.ingress;
-                let changes =
-                    |config: &SignedConfig| match find_exposed_resources(config, &document, ingress.host)
-                        .next()
-                    {
-                        None => Ok(settings_of_document(config, &document, ingress)),
-                        Some((path, problem)) => {
-                            let message = format!("{path}: {}", problem.message);
-                            Err(Problem { field: Some("document".into()), message, ..problem })
-                        }
-                    };
-                let before = api.routing_table(&group);
-                let outcome = ConfigEditor::new(&api, &group, &actor)
-                    .expecting(params.expected_revision)
-                    .run(&changes)
-                    .await?;
-                let outdated_sessions = count_left_behind(&api, &group, &before).await;
-                Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions })
+        let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
+            let group = api.find_group(&params.group).await?;
+            // Parse it first, so that all errors are reported at once, even if the group is unreachable.
+            let text = params.document;
+            let parsed = workers
+                .run(api.store.scope(), move || {
+                    GroupDocument::parse("config", &text)
+                })
+                .await?;
+            let document = parsed.map_err(|error| Problem {
+                field: Some("document".into()),
+                ..Problem::invalid(error)
+            })?;
+            let ingress = &api.context.config.ingress;
+            let changes = |config: &SignedConfig| match find_exposed_resources(
+                config,
+                &document,
+                ingress.host,
+            )
+            .next()
+            {
+                None => Ok(settings_of_document(config, &document, ingress)),
+                Some((path, problem)) => {
+                    let message = format!("{path}: {}", problem.message);
+                    Err(Problem {
+                        field: Some("document".into()),
+                        message,
+                        ..problem
+                    })
+                }
             };
-        self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
+            let before = api.routing_table(&group);
+            let outcome = ConfigEditor::new(&api, &group, &actor)
+                .expecting(params.expected_revision)
+                .run(&changes)
+                .await?;
+            let outdated_sessions = count_left_behind(&api, &group, &before).await;
+            Ok(ChangeResponse {
+                revision: outcome.config.revision(),
+                outdated_sessions,
+            })
+        };
+        self.run_audited_change(request, "config.set", apply, |params| params.group.clone())
+            .await
     }
 
-    async fn validate(&self, request: Request<ValidateConfigRequest>) -> RpcResult<ValidateConfigResponse> {
+    async fn validate(
+        &self,
+        request: Request<ValidateConfigRequest>,
+    ) -> RpcResult<ValidateConfigResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let workers = &self.state.documents;
         let scope = api.store.scope();
         let text = params.document.clone();
-        let error = match workers.run(scope, move || GroupDocument::parse("config", &text)).await? {
+        let error = match workers
+            .run(scope, move || GroupDocument::parse("config", &text))
+            .await?
+        {
             Ok(document) => {
                 let table = api.routing_table(&group);
-                let exposed =
-                    find_exposed_resources(&table.config, &document, api.context.config.ingress.host);
+                let exposed = find_exposed_resources(
+                    &table.config,
+                    &document,
+                    api.context.config.ingress.host,
+                );
                 let problems = exposed.map(|(path, problem)| ConfigProblem {
                     path,
                     message: problem.message,
                     location: ProblemLocation::Unknown,
                 });
-                let error = ConfigError { origin: "config".into(), problems: problems.collect() };
-                workers.run(scope, move || error.with_line_numbers(&params.document)).await?
+                let error = ConfigError {
+                    origin: "config".into(),
+                    problems: problems.collect(),
+                };
+                workers
+                    .run(scope, move || error.with_line_numbers(&params.document))
+                    .await?
             }
             Err(error) => error,
         };
-        let errors = error.problems.into_iter().map(apply::error_to_proto).collect();
+        let errors = error
+            .problems
+            .into_iter()
+            .map(apply::error_to_proto)
+            .collect();
         Ok(Response::new(ValidateConfigResponse { errors }))
     }
 
-    async fn get_history(&self, request: Request<GetConfigHistoryRequest>) -> RpcResult<ConfigHistory> {
+    async fn get_history(
+        &self,
+        request: Request<GetConfigHistoryRequest>,
+    ) -> RpcResult<ConfigHistory> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        let limit = if params.limit == 0 { DEFAULT_HISTORY_LIMIT } else { params.limit };
+        let limit = if params.limit == 0 {
+            DEFAULT_HISTORY_LIMIT
+        } else {
+            params.limit
+        };
         let (mut document, records) = load_history(&api, &group).await?;
         let mut entries = Vec::new();
         let mut size = 0;
-        for HistoryRecord { revision, author, at_ms, diff, replaced } in
-            records.into_iter().take(limit as usize)
+        for HistoryRecord {
+            revision,
+            author,
+            at_ms,
+            diff,
+            replaced,
+        } in records.into_iter().take(limit as usize)
         {
             let later = document.clone();
-            replaced.iter().for_each(|setting| setting.apply_to(&mut document));
-            let document = self.state.documents.run(api.store.scope(), move || later.to_yaml()).await?;
+            replaced
+                .iter()
+                .for_each(|setting| setting.apply_to(&mut document));
+            let document = self
+                .state
+                .documents
+                .run(api.store.scope(), move || later.to_yaml())
+                .await?;
             size += document.len() + diff.iter().map(String::len).sum::<usize>();
             if size > MAX_HISTORY_RESPONSE_BYTES && !entries.is_empty() {
                 break;
@@ -146,7 +201,11 @@ impl Config for AdminServices {
             let group = api.find_group(&params.group).await?;
             let document = document_at(&api, &group, params.revision).await?;
             let changes = |config: &SignedConfig| {
-                Ok(settings_of_document(config, &document, &api.context.config.ingress))
+                Ok(settings_of_document(
+                    config,
+                    &document,
+                    &api.context.config.ingress,
+                ))
             };
             let before = api.routing_table(&group);
             let outcome = ConfigEditor::new(&api, &group, &actor)
@@ -155,18 +214,25 @@ impl Config for AdminServices {
                 .run(&changes)
                 .await?;
             let outdated_sessions = count_left_behind(&api, &group, &before).await;
-            Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions })
+            Ok(ChangeResponse {
+                revision: outcome.config.revision(),
+                outdated_sessions,
+            })
         };
-        let subject =
-            |params: &RollbackConfigRequest| format!("{} to revision {}", params.group, params.revision);
-        self.run_audited_change(request, "config.rollback", apply, subject).await
+        let subject = |params: &RollbackConfigRequest| {
+            format!("{} to revision {}", params.group, params.revision)
+        };
+        self.run_audited_change(request, "config.rollback", apply, subject)
+            .await
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
         let state = self.state.clone();
         if request.get_ref().dry_run {
             let actor = Actor::from_request(&request)?;
-            return Ok(Response::new(apply::dry_run(&state, &actor, request.get_ref()).await?));
+            return Ok(Response::new(
+                apply::dry_run(&state, &actor, request.get_ref()).await?,
+            ));
         }
         let run = |api: ScopedApi, actor: Actor, params: ApplyRequest| async move {
             let mut response = apply::run(&state, &actor, "document", &params).await?;
@@ -178,8 +244,10 @@ impl Config for AdminServices {
             }
             Ok(response)
         };
-        let subject = |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
-        self.run_audited_change(request, "config.apply", run, subject).await
+        let subject =
+            |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
+        self.run_audited_change(request, "config.apply", run, subject)
+            .await
     }
 }
 
@@ -190,7 +258,10 @@ async fn load_history(
 ) -> Result<(GroupDocument, Vec<HistoryRecord>), Problem> {
     let states = api.store.checked_for_group(group)?.group_states();
     let config = api.context.control.group(group.id).refresh().await?;
-    Ok((config.to_document(), states.history(group.id, config.revision()).await?))
+    Ok((
+        config.to_document(),
+        states.history(group.id, config.revision()).await?,
+    ))
 }
 
 async fn document_at(
@@ -199,9 +270,15 @@ async fn document_at(
     revision: Revision,
 ) -> Result<GroupDocument, Problem> {
     let (mut document, records) = load_history(api, group).await?;
-    let position = records.iter().position(|record| record.revision == revision);
-    let later = &records[..position.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?];
-    later.iter().flat_map(|record| &record.replaced).for_each(|setting| setting.apply_to(&mut document));
+    let position = records
+        .iter()
+        .position(|record| record.revision == revision);
+    let later = &records
+        [..position.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?];
+    later
+        .iter()
+        .flat_map(|record| &record.replaced)
+        .for_each(|setting| setting.apply_to(&mut document));
     Ok(document)
 }
 
@@ -211,14 +288,21 @@ fn find_exposed_resources(
     document: &GroupDocument,
     host: IpAddr,
 ) -> impl Iterator<Item = (String, Problem)> {
-    document.config.resources.iter().filter_map(move |(name, resource)| {
-        let before = config.resource(name).map(|known| Exposure {
-            resource: &known.resource,
-            listen: Some(known.listen.with_default_host(host)),
-        });
-        let named = document.listen.get(name).map(|listen| listen.with_default_host(host));
-        let listen = named.or(before.and_then(|before| before.listen));
-        let problem = check_access_choice(before, Exposure { resource, listen }, host).err()?;
-        Some((format!("resources.{name}"), problem))
-    })
+    document
+        .config
+        .resources
+        .iter()
+        .filter_map(move |(name, resource)| {
+            let before = config.resource(name).map(|known| Exposure {
+                resource: &known.resource,
+                listen: Some(known.listen.with_default_host(host)),
+            });
+            let named = document
+                .listen
+                .get(name)
+                .map(|listen| listen.with_default_host(host));
+            let listen = named.or(before.and_then(|before| before.listen));
+            let problem = check_access_choice(before, Exposure { resource, listen }, host).err()?;
+            Some((format!("resources.{name}"), problem))
+        })
 }

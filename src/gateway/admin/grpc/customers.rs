@@ -5,9 +5,9 @@ use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
-        CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse, GetCustomerRequest,
-        ListCustomersRequest, ListCustomersResponse, QuotaLimit, UpdateCustomerRequest,
-        customers_server::Customers,
+        CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse,
+        GetCustomerRequest, ListCustomersRequest, ListCustomersResponse, QuotaLimit,
+        UpdateCustomerRequest, customers_server::Customers,
     },
 };
 use warren_core::{
@@ -30,19 +30,37 @@ impl Customers for AdminServices {
         let apply = |api: ScopedApi, _, params: CreateCustomerRequest| async move {
             let id = CustomerId::from_random(rand::rng().random());
             let name = validate::parse_new_name::<CustomerId>(&params.name)?;
-            let metadata =
-                MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
-                    .to_metadata()?;
-            let customer = CustomerRecord { metadata, ..CustomerRecord::new(id, name, now_s()) };
-            api.store.checked_for_scope(&Scope::All)?.customers().create(&customer).await?;
-            api.audit.record_new_value(format_args!("customer {}", customer.id));
-            api.audit.record_lines(Metadata::default().diff(&customer.metadata));
+            let metadata = MetadataUpdate::new(
+                Some(&params.display_name),
+                Some(&params.external_id),
+                &params.labels,
+            )
+            .to_metadata()?;
+            let customer = CustomerRecord {
+                metadata,
+                ..CustomerRecord::new(id, name, now_s())
+            };
+            api.store
+                .checked_for_scope(&Scope::All)?
+                .customers()
+                .create(&customer)
+                .await?;
+            api.audit
+                .record_new_value(format_args!("customer {}", customer.id));
+            api.audit
+                .record_lines(Metadata::default().diff(&customer.metadata));
             Ok(customer_to_proto(&api, customer, &[]))
         };
-        self.run_audited_change(request, "customers.create", apply, |params| params.name.clone()).await
+        self.run_audited_change(request, "customers.create", apply, |params| {
+            params.name.clone()
+        })
+        .await
     }
 
-    async fn list(&self, request: Request<ListCustomersRequest>) -> RpcResult<ListCustomersResponse> {
+    async fn list(
+        &self,
+        request: Request<ListCustomersRequest>,
+    ) -> RpcResult<ListCustomersResponse> {
         let api = self.scoped_api(&request)?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let mut customers = api.store.customers().await.map_err(Problem::from)?;
@@ -51,12 +69,21 @@ impl Customers for AdminServices {
             .map_err(Problem::from)?;
         customers.retain(|customer| filter.matches(customer.name.as_str(), &customer.metadata));
         let total = pagination::count_u32(&customers);
-        let next = pagination::paginate(&mut customers, params.page_size, &params.page_token, |customer| {
-            customer.name.to_string()
-        })?;
-        let customers =
-            customers.into_iter().map(|customer| customer_to_proto(&api, customer, &groups)).collect();
-        Ok(Response::new(ListCustomersResponse { customers, next_page_token: next, total_size: total }))
+        let next = pagination::paginate(
+            &mut customers,
+            params.page_size,
+            &params.page_token,
+            |customer| customer.name.to_string(),
+        )?;
+        let customers = customers
+            .into_iter()
+            .map(|customer| customer_to_proto(&api, customer, &groups))
+            .collect();
+        Ok(Response::new(ListCustomersResponse {
+            customers,
+            next_page_token: next,
+            total_size: total,
+        }))
     }
 
     async fn get(&self, request: Request<GetCustomerRequest>) -> RpcResult<Customer> {
@@ -83,26 +110,46 @@ impl Customers for AdminServices {
                 new = store.customers().update_quotas(id, &quotas).await?.new;
                 api.audit.record_commit();
                 for quota in quotas.0.keys() {
-                    let lines = [('-', &old), ('+', &new)].into_iter().filter_map(|(sign, customer)| {
-                        Some(format!("{sign} quota {quota} {}", customer.quotas.0.get(quota)?))
-                    });
+                    let lines =
+                        [('-', &old), ('+', &new)]
+                            .into_iter()
+                            .filter_map(|(sign, customer)| {
+                                Some(format!(
+                                    "{sign} quota {quota} {}",
+                                    customer.quotas.0.get(quota)?
+                                ))
+                            });
                     api.audit.record_lines(lines.collect());
                 }
                 api.context.registry.quotas().reload(store).await?;
             }
             Ok(customer_to_proto(&api, new, &groups))
         };
-        self.run_audited_change(request, "customers.update", apply, |params| params.customer.clone()).await
+        self.run_audited_change(request, "customers.update", apply, |params| {
+            params.customer.clone()
+        })
+        .await
     }
 
-    async fn delete(&self, request: Request<DeleteCustomerRequest>) -> RpcResult<DeleteCustomerResponse> {
+    async fn delete(
+        &self,
+        request: Request<DeleteCustomerRequest>,
+    ) -> RpcResult<DeleteCustomerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCustomerRequest| async move {
             let customer = api.find_customer(&params.customer).await?;
-            api.store.checked_for_scope(&Scope::All)?.customers().delete(customer.id, now_s()).await?;
-            api.audit.record_old_value(format_args!("customer {}", customer.id));
+            api.store
+                .checked_for_scope(&Scope::All)?
+                .customers()
+                .delete(customer.id, now_s())
+                .await?;
+            api.audit
+                .record_old_value(format_args!("customer {}", customer.id));
             Ok(DeleteCustomerResponse {})
         };
-        self.run_audited_change(request, "customers.delete", apply, |params| params.customer.clone()).await
+        self.run_audited_change(request, "customers.delete", apply, |params| {
+            params.customer.clone()
+        })
+        .await
     }
 }
 
@@ -110,14 +157,23 @@ fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {
     let mut quotas = Quotas::default();
     for QuotaLimit { name, limit } in limits {
         if *limit > MAX_LIMIT {
-            return Err(Problem::invalid_field("quotas", format!("a limit must be at most {MAX_LIMIT}")));
+            return Err(Problem::invalid_field(
+                "quotas",
+                format!("a limit must be at most {MAX_LIMIT}"),
+            ));
         }
-        quotas.0.insert(validate::parse_field("quotas", name)?, *limit);
+        quotas
+            .0
+            .insert(validate::parse_field("quotas", name)?, *limit);
     }
     Ok(quotas)
 }
 
-fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &[GroupRecord]) -> Customer {
+fn customer_to_proto(
+    api: &ScopedApi,
+    customer: CustomerRecord,
+    groups: &[GroupRecord],
+) -> Customer {
     let defaults = api.context.registry.quotas().defaults();
     let owned = groups.iter().filter(|group| group.belongs_to(customer.id));
     Customer {

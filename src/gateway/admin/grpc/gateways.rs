@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use tonic::{Request, Response};
 use warren_api::{
     convert, time,
-    v1::{Gateway, GatewayState, ListGatewaysRequest, ListGatewaysResponse, gateways_server::Gateways},
+    v1::{
+        Gateway, GatewayState, ListGatewaysRequest, ListGatewaysResponse, gateways_server::Gateways,
+    },
 };
 use warren_store::{GatewayRecord, clock::now_s};
 
@@ -24,15 +26,32 @@ impl Gateways for AdminServices {
         let mut gateways = BTreeMap::from([(api.context.gateway, describe_own_gateway(&api))]);
         if let Some(fanout) = fanout {
             let on_response = |id, response: ListGatewaysResponse| {
-                let own = response.gateways.into_iter().find(|gateway| gateway.current);
-                gateways.extend(own.map(|own| (id, Gateway { current: false, ..own })));
+                let own = response
+                    .gateways
+                    .into_iter()
+                    .find(|gateway| gateway.current);
+                gateways.extend(own.map(|own| {
+                    (
+                        id,
+                        Gateway {
+                            current: false,
+                            ..own
+                        },
+                    )
+                }));
             };
-            let failures = api.query_all_peers(&fanout, request.get_ref(), on_response).await?;
+            let failures = api
+                .query_all_peers(&fanout, request.get_ref(), on_response)
+                .await?;
             for record in api.store.gateways().await.map_err(Problem::from)? {
-                gateways.entry(record.id).or_insert_with(|| describe_silent_gateway(record, &failures));
+                gateways
+                    .entry(record.id)
+                    .or_insert_with(|| describe_silent_gateway(record, &failures));
             }
         }
-        Ok(Response::new(ListGatewaysResponse { gateways: gateways.into_values().collect() }))
+        Ok(Response::new(ListGatewaysResponse {
+            gateways: gateways.into_values().collect(),
+        }))
     }
 }
 
@@ -59,10 +78,14 @@ fn describe_own_gateway(api: &ScopedApi) -> Gateway {
 /// Describes a gateway that is in the store but did not respond.
 fn describe_silent_gateway(record: GatewayRecord, failures: &PeerFailures) -> Gateway {
     let (state, message) = match failures.get(&record.id) {
-        _ if !record.is_alive() => (GatewayState::Offline, "stopped writing heartbeats to the store"),
-        failure => {
-            (GatewayState::Unreachable, failure.map_or("not connected", |failure| failure.message.as_str()))
-        }
+        _ if !record.is_alive() => (
+            GatewayState::Offline,
+            "stopped writing heartbeats to the store",
+        ),
+        failure => (
+            GatewayState::Unreachable,
+            failure.map_or("not connected", |failure| failure.message.as_str()),
+        ),
     };
     Gateway {
         id: record.id.to_string(),

@@ -3,9 +3,10 @@
 use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::v1::{
-    CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest, GetGroupStatusRequest,
-    Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, RebalanceGroupRequest, RebalanceGroupResponse,
-    RecoverGroupRequest, RecoverGroupResponse, UpdateGroupRequest, groups_server::Groups,
+    CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest,
+    GetGroupStatusRequest, Group, GroupStatus, ListGroupsRequest, ListGroupsResponse,
+    RebalanceGroupRequest, RebalanceGroupResponse, RecoverGroupRequest, RecoverGroupResponse,
+    UpdateGroupRequest, groups_server::Groups,
 };
 use warren_core::{
     id::GroupId,
@@ -44,38 +45,59 @@ impl Groups for AdminServices {
             };
             let id = GroupId::from_random(rand::rng().random());
             let name = validate::parse_new_name::<GroupId>(&params.name)?;
-            let metadata =
-                MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
-                    .to_metadata()?;
+            let metadata = MetadataUpdate::new(
+                Some(&params.display_name),
+                Some(&params.external_id),
+                &params.labels,
+            )
+            .to_metadata()?;
             let expected_agents = check_expected_agents(params.expected_agents)?;
-            let group =
-                GroupRecord { metadata, expected_agents, ..GroupRecord::new(id, name, customer, now_s()) };
+            let group = GroupRecord {
+                metadata,
+                expected_agents,
+                ..GroupRecord::new(id, name, customer, now_s())
+            };
             api.check_quota(Quota::Groups, 1).await?;
-            api.store.checked_for_group(&group)?.groups().create(&group).await?;
+            api.store
+                .checked_for_group(&group)?
+                .groups()
+                .create(&group)
+                .await?;
             api.audit.set_scope(Scope::from(&group));
-            api.audit.record_new_value(format_args!("group {}", group.id));
+            api.audit
+                .record_new_value(format_args!("group {}", group.id));
             api.audit.record_lines(diff_settings(None, &group));
             api.context.registry.directory().set_group_record(&group);
             Ok(group_to_proto(&api.build_overview(group, Vec::new())))
         };
-        self.run_audited_change(request, "groups.create", apply, |params| params.name.clone()).await
+        self.run_audited_change(request, "groups.create", apply, |params| {
+            params.name.clone()
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
         let api = self.scoped_api(&request)?;
         let fanout = FanoutContext::from_request(&request);
-        Ok(Response::new(list_groups(&api, fanout, request.into_inner()).await?))
+        Ok(Response::new(
+            list_groups(&api, fanout, request.into_inner()).await?,
+        ))
     }
 
     async fn get(&self, request: Request<GetGroupRequest>) -> RpcResult<Group> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        Ok(Response::new(group_to_proto(&api.load_overview(group).await?)))
+        Ok(Response::new(group_to_proto(
+            &api.load_overview(group).await?,
+        )))
     }
 
     async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
         let apply = |api: ScopedApi, _, params: UpdateGroupRequest| async move {
-            let expected_agents = params.expected_agents.map(check_expected_agents).transpose()?;
+            let expected_agents = params
+                .expected_agents
+                .map(check_expected_agents)
+                .transpose()?;
             let group = api.find_group(&params.group).await?;
             let update = MetadataUpdate::new(
                 params.display_name.as_deref(),
@@ -84,16 +106,25 @@ impl Groups for AdminServices {
             );
             let store = api.store.checked_for_group(&group)?;
             let agents = store.agents().list_in_group(group.id).await?;
-            let Updated { old, new } = store.groups().update(group.id, &update, expected_agents).await?;
+            let Updated { old, new } = store
+                .groups()
+                .update(group.id, &update, expected_agents)
+                .await?;
             api.audit.record_lines(diff_settings(Some(&old), &new));
             Ok(group_to_proto(&api.build_overview(new, agents)))
         };
-        self.run_audited_change(request, "groups.update", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "groups.update", apply, |params| {
+            params.group.clone()
+        })
+        .await
     }
 
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
         let apply = |api: ScopedApi, _, params| async move { delete_group(&api, params).await };
-        self.run_audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "groups.delete", apply, |params| {
+            params.group.clone()
+        })
+        .await
     }
 
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
@@ -129,26 +160,43 @@ impl Groups for AdminServices {
         Ok(Response::new(status))
     }
 
-    async fn recover(&self, request: Request<RecoverGroupRequest>) -> RpcResult<RecoverGroupResponse> {
+    async fn recover(
+        &self,
+        request: Request<RecoverGroupRequest>,
+    ) -> RpcResult<RecoverGroupResponse> {
         if request.get_ref().dry_run {
             let api = self.scoped_api(&request)?;
-            return Ok(Response::new(recover_group(&api, request.into_inner()).await?));
+            return Ok(Response::new(
+                recover_group(&api, request.into_inner()).await?,
+            ));
         }
         let apply = |api: ScopedApi, _, params| async move { recover_group(&api, params).await };
-        self.run_audited_change(request, "groups.recover", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "groups.recover", apply, |params| {
+            params.group.clone()
+        })
+        .await
     }
 
-    async fn rebalance(&self, request: Request<RebalanceGroupRequest>) -> RpcResult<RebalanceGroupResponse> {
+    async fn rebalance(
+        &self,
+        request: Request<RebalanceGroupRequest>,
+    ) -> RpcResult<RebalanceGroupResponse> {
         if request.get_ref().dry_run {
             let api = self.scoped_api(&request)?;
-            return Ok(Response::new(rebalance_group(&api, request.get_ref()).await?));
+            return Ok(Response::new(
+                rebalance_group(&api, request.get_ref()).await?,
+            ));
         }
         let apply = |api: ScopedApi, _, params| async move {
             let response = rebalance_group(&api, &params).await?;
-            api.audit.record_old_value(format_args!("{} sessions", response.count));
+            api.audit
+                .record_old_value(format_args!("{} sessions", response.count));
             Ok(response)
         };
-        self.run_audited_change(request, "groups.rebalance", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "groups.rebalance", apply, |params| {
+            params.group.clone()
+        })
+        .await
     }
 }
 
@@ -165,17 +213,29 @@ pub(super) async fn delete_group(
             "group `{}` still has agents ({active_agents}); deleting the group would permanently revoke its agents",
             group.name
         );
-        return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));
+        return Err(Problem::new(
+            Code::FailedPrecondition,
+            "group_has_agents",
+            message,
+        ));
     }
     // Update the store first. From then on the group's agents are rejected, even if this process dies.
     let revoked = store.groups().delete(group.id, now_s()).await?;
-    api.audit.record_old_value(format_args!("group {}, agents {active_agents}", group.id));
+    api.audit
+        .record_old_value(format_args!("group {}, agents {active_agents}", group.id));
     for agent in revoked {
-        api.context.registry.disconnect_agent(group.id, agent, CloseReason::Revoked);
+        api.context
+            .registry
+            .disconnect_agent(group.id, agent, CloseReason::Revoked);
     }
     api.context.control.remove_group(group.id);
-    api.context.registry.remove_group(group.id, CloseReason::Revoked);
-    api.context.ingress.wait_for_port_changes(group.id, false).await;
+    api.context
+        .registry
+        .remove_group(group.id, CloseReason::Revoked);
+    api.context
+        .ingress
+        .wait_for_port_changes(group.id, false)
+        .await;
     Ok(DeleteGroupResponse {})
 }
 
@@ -191,10 +251,14 @@ fn check_expected_agents(count: u32) -> Result<u32, Problem> {
 
 /// Describes the changes to a group's metadata and expected size. `old` is `None` for a new group.
 pub(super) fn diff_settings(old: Option<&GroupRecord>, new: &GroupRecord) -> Vec<String> {
-    let mut lines = old.map_or(&Metadata::default(), |old| &old.metadata).diff(&new.metadata);
+    let mut lines = old
+        .map_or(&Metadata::default(), |old| &old.metadata)
+        .diff(&new.metadata);
     let old = old.map_or(0, |old| old.expected_agents);
     let new = new.expected_agents;
-    let counts = [('-', old), ('+', new)].into_iter().filter(|(_, count)| old != new && *count > 0);
+    let counts = [('-', old), ('+', new)]
+        .into_iter()
+        .filter(|(_, count)| old != new && *count > 0);
     lines.extend(counts.map(|(sign, count)| format!("{sign} expected_agents {count}")));
     lines
 }

@@ -15,7 +15,9 @@ pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken
     tokio::spawn(async move {
         drain.cancelled().await;
         // The empty name stands for the whole server.
-        reporter.set_service_status("", ServingStatus::NotServing).await;
+        reporter
+            .set_service_status("", ServingStatus::NotServing)
+            .await;
     });
     let routes = routes.add_service(health.max_decoding_message_size(MAX_REQUEST_BYTES));
     let reflection = || {

@@ -5,8 +5,8 @@ use warren_alerting::lifecycle::{EVENT_TYPES, EventData, EventObject, SPEC_VERSI
 use warren_api::{
     time,
     v1::{
-        self, LifecycleEvent, LifecycleEventData, ListLifecycleEventsRequest, ListLifecycleEventsResponse,
-        lifecycle_events_server::LifecycleEvents,
+        self, LifecycleEvent, LifecycleEventData, ListLifecycleEventsRequest,
+        ListLifecycleEventsResponse, lifecycle_events_server::LifecycleEvents,
     },
 };
 use warren_store::{EventFilter, EventId, EventRecord};
@@ -28,8 +28,10 @@ impl LifecycleEvents for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let page = EventPage::parse(params.page_size, &params.page_token)?;
-        let mut filter =
-            EventFilter { newest_first: params.newest_first, ..EventFilter::oldest(page.fetch_limit()) };
+        let mut filter = EventFilter {
+            newest_first: params.newest_first,
+            ..EventFilter::oldest(page.fetch_limit())
+        };
         if !params.after.is_empty() {
             filter.after = Some(validate::parse_field("after", &params.after)?);
         }
@@ -44,17 +46,26 @@ impl LifecycleEvents for AdminServices {
         }
         // IDs are not looked up, because events outlive their customer and group.
         filter.customer = match params.customer.parse().ok() {
-            None if !params.customer.is_empty() => Some(api.find_customer(&params.customer).await?.id),
+            None if !params.customer.is_empty() => {
+                Some(api.find_customer(&params.customer).await?.id)
+            }
             id => id,
         };
         filter.group = match params.group.parse().ok() {
             None if !params.group.is_empty() => Some(api.find_group(&params.group).await?.id),
             id => id,
         };
-        let mut events = api.store.lifecycle_events(filter).await.map_err(Problem::from)?;
+        let mut events = api
+            .store
+            .lifecycle_events(filter)
+            .await
+            .map_err(Problem::from)?;
         let next_page_token = page.truncate(&mut events, |event| event);
         let events = events.into_iter().map(event_to_proto).collect();
-        Ok(Response::new(ListLifecycleEventsResponse { events, next_page_token }))
+        Ok(Response::new(ListLifecycleEventsResponse {
+            events,
+            next_page_token,
+        }))
     }
 }
 
@@ -72,7 +83,11 @@ impl EventPage {
             key => Some(key.parse().map_err(|_| validate::invalid_page_token())?),
         };
         Ok(Self {
-            size: if page_size == 0 { DEFAULT_PAGE_SIZE } else { page_size.min(MAX_PAGE_SIZE) },
+            size: if page_size == 0 {
+                DEFAULT_PAGE_SIZE
+            } else {
+                page_size.min(MAX_PAGE_SIZE)
+            },
             previous,
         })
     }
@@ -83,7 +98,11 @@ impl EventPage {
     }
 
     /// Keeps the entries that fit on the page, and returns the token of the next page.
-    pub(super) fn truncate<T>(&self, entries: &mut Vec<T>, event: fn(&T) -> &EventRecord) -> String {
+    pub(super) fn truncate<T>(
+        &self,
+        entries: &mut Vec<T>,
+        event: fn(&T) -> &EventRecord,
+    ) -> String {
         let mut bytes = 0;
         let fitting = entries.iter().take(self.size as usize).take_while(|entry| {
             bytes += event(entry).data.len();
@@ -104,13 +123,24 @@ pub(super) fn check_event_type(field: &str, text: &str) -> Result<(), Problem> {
     }
     Err(Problem::invalid_field(
         field,
-        format!("unknown event type; expected one of: {}", EVENT_TYPES.join(", ")),
+        format!(
+            "unknown event type; expected one of: {}",
+            EVENT_TYPES.join(", ")
+        ),
     ))
 }
 
 pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {
-    let EventData { customer, group, agent, resource, state, previous_state, reason, message } =
-        serde_json::from_str(&event.data).unwrap_or_default();
+    let EventData {
+        customer,
+        group,
+        agent,
+        resource,
+        state,
+        previous_state,
+        reason,
+        message,
+    } = serde_json::from_str(&event.data).unwrap_or_default();
     let [customer, group, agent, resource] =
         [customer, group, agent, resource].map(|object| object.map(object_to_proto));
     LifecycleEvent {

@@ -6,8 +6,8 @@ use warren_api::{
     enum_names::ApiEnum,
     time,
     v1::{
-        CreateLockRequest, DeleteLockRequest, DeleteLockResponse, ListLocksRequest, ListLocksResponse, Lock,
-        LockKind, locks_server::Locks,
+        CreateLockRequest, DeleteLockRequest, DeleteLockResponse, ListLocksRequest,
+        ListLocksResponse, Lock, LockKind, locks_server::Locks,
     },
 };
 use warren_core::{id::LockId, limits::quota::Quota};
@@ -26,9 +26,12 @@ const MAX_REASON_BYTES: usize = 500;
 #[tonic::async_trait]
 impl Locks for AdminServices {
     async fn create(&self, request: Request<CreateLockRequest>) -> RpcResult<Lock> {
-        let apply = |api: ScopedApi, actor, params| async move { create_lock(&api, &actor, params).await };
-        let subject = |params: &CreateLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_audited_change(request, "locks.create", apply, subject).await
+        let apply =
+            |api: ScopedApi, actor, params| async move { create_lock(&api, &actor, params).await };
+        let subject =
+            |params: &CreateLockRequest| format!("{} {}", params.kind().json_name(), params.target);
+        self.run_audited_change(request, "locks.create", apply, subject)
+            .await
     }
 
     async fn list(&self, request: Request<ListLocksRequest>) -> RpcResult<ListLocksResponse> {
@@ -44,13 +47,19 @@ impl Locks for AdminServices {
         for record in records {
             locks.push(lock_to_proto(&api, record).await?);
         }
-        Ok(Response::new(ListLocksResponse { locks, next_page_token, total_size }))
+        Ok(Response::new(ListLocksResponse {
+            locks,
+            next_page_token,
+            total_size,
+        }))
     }
 
     async fn delete(&self, request: Request<DeleteLockRequest>) -> RpcResult<DeleteLockResponse> {
         let apply = |api: ScopedApi, _, params| async move { delete_locks(&api, &params).await };
-        let subject = |params: &DeleteLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_audited_change(request, "locks.delete", apply, subject).await
+        let subject =
+            |params: &DeleteLockRequest| format!("{} {}", params.kind().json_name(), params.target);
+        self.run_audited_change(request, "locks.delete", apply, subject)
+            .await
     }
 }
 
@@ -60,19 +69,29 @@ async fn create_lock(
     request: CreateLockRequest,
 ) -> Result<Lock, Problem> {
     if request.reason.len() > MAX_REASON_BYTES || request.reason.contains(char::is_control) {
-        let message = format!("must be at most {MAX_REASON_BYTES} bytes long, with no control characters");
+        let message =
+            format!("must be at most {MAX_REASON_BYTES} bytes long, with no control characters");
         return Err(Problem::invalid_field("reason", message));
     }
     let (target, scope) = find_target(api, request.kind(), &request.target).await?;
     if let LockTarget::Resource(group, name) = &target
-        && !api.context.registry.routing_table(*group).resources.contains_key(name)
+        && !api
+            .context
+            .registry
+            .routing_table(*group)
+            .resources
+            .contains_key(name)
     {
         return Err(Problem::not_found("resource", &request.target));
     }
     let store = api.store.checked_for_scope(&scope)?;
     let level = user.scope.level();
-    let existing =
-        api.store.stored_locks().await?.into_iter().find(|lock| lock.target == target && lock.level == level);
+    let existing = api
+        .store
+        .stored_locks()
+        .await?
+        .into_iter()
+        .find(|lock| lock.target == target && lock.level == level);
     let lock = match existing {
         Some(lock) => lock,
         None => {
@@ -98,7 +117,10 @@ async fn create_lock(
     lock_to_proto(api, lock).await
 }
 
-async fn delete_locks(api: &ScopedApi, request: &DeleteLockRequest) -> Result<DeleteLockResponse, Problem> {
+async fn delete_locks(
+    api: &ScopedApi,
+    request: &DeleteLockRequest,
+) -> Result<DeleteLockResponse, Problem> {
     let mut locks = api.store.stored_locks().await?;
     match find_target(api, request.kind(), &request.target).await {
         Ok((target, _)) => locks.retain(|lock| lock.target == target),
@@ -115,74 +137,126 @@ async fn delete_locks(api: &ScopedApi, request: &DeleteLockRequest) -> Result<De
         let message = format!("{kind} `{}` is not locked", request.target);
         return Err(Problem::new(Code::NotFound, "unknown_lock", message));
     }
-    if let Some(wider) = locks.iter().find(|lock| lock.level > api.store.scope().level()) {
+    if let Some(wider) = locks
+        .iter()
+        .find(|lock| lock.level > api.store.scope().level())
+    {
         let message = format!(
             "permission denied: {kind} `{}` was locked by `{}`, who has a wider scope",
             request.target, wider.created_by
         );
-        return Err(Problem::new(Code::PermissionDenied, "permission_denied", message));
+        return Err(Problem::new(
+            Code::PermissionDenied,
+            "permission_denied",
+            message,
+        ));
     }
     let store = api.store.checked_for_scope(api.store.scope())?;
-    store.locks().delete(&locks.iter().map(|lock| lock.id).collect::<Vec<_>>()).await?;
+    store
+        .locks()
+        .delete(&locks.iter().map(|lock| lock.id).collect::<Vec<_>>())
+        .await?;
     api.audit.record_commit();
-    locks.iter().for_each(|lock| api.audit.record_old_value(describe(lock)));
+    locks
+        .iter()
+        .for_each(|lock| api.audit.record_old_value(describe(lock)));
     api.context.registry.reload_locks(store).await?;
     Ok(DeleteLockResponse {})
 }
 
 /// Finds a lock's target, and the scope that it belongs to.
-async fn find_target(api: &ScopedApi, kind: LockKind, text: &str) -> Result<(LockTarget, Scope), Problem> {
+async fn find_target(
+    api: &ScopedApi,
+    kind: LockKind,
+    text: &str,
+) -> Result<(LockTarget, Scope), Problem> {
     match kind {
-        LockKind::Unspecified => {
-            Err(Problem::invalid_field("kind", "expected one of: resource, group, customer, caller"))
-        }
+        LockKind::Unspecified => Err(Problem::invalid_field(
+            "kind",
+            "expected one of: resource, group, customer, caller",
+        )),
         _ if text.is_empty() => Err(Problem::invalid_field("target", "required")),
         LockKind::Resource => {
-            let invalid =
-                || Problem::invalid_field("target", format!("expected GROUP/RESOURCE, got `{text}`"));
-            let (group, resource) =
-                text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(invalid)?;
+            let invalid = || {
+                Problem::invalid_field("target", format!("expected GROUP/RESOURCE, got `{text}`"))
+            };
+            let (group, resource) = text
+                .rsplit_once('/')
+                .filter(|(group, _)| !group.is_empty())
+                .ok_or_else(invalid)?;
             let group = api.find_group(group).await?;
             Ok((
                 LockTarget::Resource(group.id, validate::parse_field("target", resource)?),
                 Scope::from(&group),
             ))
         }
-        LockKind::Group => {
-            api.find_group(text).await.map(|group| (LockTarget::Group(group.id), Scope::from(&group)))
-        }
+        LockKind::Group => api
+            .find_group(text)
+            .await
+            .map(|group| (LockTarget::Group(group.id), Scope::from(&group))),
         LockKind::Customer => {
             let customer = api.find_customer(text).await?;
-            Ok((LockTarget::Customer(customer.id), Scope::Customer(customer.into())))
+            Ok((
+                LockTarget::Customer(customer.id),
+                Scope::Customer(customer.into()),
+            ))
         }
-        LockKind::Caller => {
-            api.find_caller(text).await.map(|caller| (LockTarget::Caller(caller.id), caller.scope))
-        }
+        LockKind::Caller => api
+            .find_caller(text)
+            .await
+            .map(|caller| (LockTarget::Caller(caller.id), caller.scope)),
     }
 }
 
 fn describe(lock: &LockRecord) -> String {
-    let reason = if lock.reason.is_empty() { String::new() } else { format!(": {}", lock.reason) };
-    format!("lock {} of {} {}{reason}", lock.id, lock.target.kind(), lock.target)
+    let reason = if lock.reason.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", lock.reason)
+    };
+    format!(
+        "lock {} of {} {}{reason}",
+        lock.id,
+        lock.target.kind(),
+        lock.target
+    )
 }
 
 async fn lock_to_proto(api: &ScopedApi, lock: LockRecord) -> Result<Lock, Problem> {
     let (kind, name) = match &lock.target {
         LockTarget::Resource(group, resource) => (
             LockKind::Resource,
-            api.store.group(*group).await?.map(|group| format!("{}/{resource}", group.label())),
+            api.store
+                .group(*group)
+                .await?
+                .map(|group| format!("{}/{resource}", group.label())),
         ),
-        LockTarget::Group(group) => {
-            (LockKind::Group, api.store.group(*group).await?.map(|group| group.label()))
-        }
+        LockTarget::Group(group) => (
+            LockKind::Group,
+            api.store.group(*group).await?.map(|group| group.label()),
+        ),
         LockTarget::Customer(id) => {
             // A group's users cannot look up their customer, but its lock applies to them.
-            let customer = api.store.checked_for_scope(api.store.scope())?.customers().get(*id).await?;
-            (LockKind::Customer, customer.map(|customer| customer.name.to_string()))
+            let customer = api
+                .store
+                .checked_for_scope(api.store.scope())?
+                .customers()
+                .get(*id)
+                .await?;
+            (
+                LockKind::Customer,
+                customer.map(|customer| customer.name.to_string()),
+            )
         }
         LockTarget::Caller(id) => {
             let callers = api.store.callers_by_id_or_name(&id.to_string()).await?;
-            (LockKind::Caller, callers.iter().find(|caller| caller.id == *id).map(|caller| caller.label()))
+            (
+                LockKind::Caller,
+                callers
+                    .iter()
+                    .find(|caller| caller.id == *id)
+                    .map(|caller| caller.label()),
+            )
         }
     };
     Ok(Lock {

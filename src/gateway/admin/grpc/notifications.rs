@@ -13,26 +13,43 @@ use crate::{api::ScopedApi, error::Problem};
 
 #[tonic::async_trait]
 impl Notifications for AdminServices {
-    async fn list(&self, request: Request<ListReceiversRequest>) -> RpcResult<ListReceiversResponse> {
+    async fn list(
+        &self,
+        request: Request<ListReceiversRequest>,
+    ) -> RpcResult<ListReceiversResponse> {
         let api = self.scoped_api(&request)?;
-        let listed = api.context.receivers.list_status(api.store.checked_for_scope(&Scope::All)?).await;
+        let listed = api
+            .context
+            .receivers
+            .list_status(api.store.checked_for_scope(&Scope::All)?)
+            .await;
         let receivers = listed.map_err(Problem::from)?;
         Ok(Response::new(ListReceiversResponse { receivers }))
     }
 
     async fn test(&self, request: Request<TestReceiverRequest>) -> RpcResult<TestReceiverResponse> {
         let apply = |api: ScopedApi, _, params: TestReceiverRequest| async move {
-            let warning = api.context.receivers.send_test(&params.receiver).await.map_err(|error| {
-                let (code, reason) = match error {
-                    TestNotificationError::UnknownReceiver { .. } => (Code::NotFound, "unknown_receiver"),
-                    TestNotificationError::DeliveryFailed { .. } => {
-                        (Code::FailedPrecondition, "delivery_failed")
-                    }
-                };
-                Problem::new(code, reason, error.to_string())
-            })?;
+            let warning = api
+                .context
+                .receivers
+                .send_test(&params.receiver)
+                .await
+                .map_err(|error| {
+                    let (code, reason) = match error {
+                        TestNotificationError::UnknownReceiver { .. } => {
+                            (Code::NotFound, "unknown_receiver")
+                        }
+                        TestNotificationError::DeliveryFailed { .. } => {
+                            (Code::FailedPrecondition, "delivery_failed")
+                        }
+                    };
+                    Problem::new(code, reason, error.to_string())
+                })?;
             Ok(TestReceiverResponse { warning })
         };
-        self.run_audited_change(request, "notifications.test", apply, |params| params.receiver.clone()).await
+        self.run_audited_change(request, "notifications.test", apply, |params| {
+            params.receiver.clone()
+        })
+        .await
     }
 }

@@ -11,8 +11,8 @@ use warren_api::{
     convert::{self, ResourceMessage},
     v1::{
         Auth, ChangeResponse, CreateResourceRequest, DeleteResourceRequest, GetResourceRequest,
-        ListResourcesRequest, ListResourcesResponse, ResourceView, TestResourceRequest, TestResourceResponse,
-        UpdateResourceRequest, resources_server::Resources,
+        ListResourcesRequest, ListResourcesResponse, ResourceView, TestResourceRequest,
+        TestResourceResponse, UpdateResourceRequest, resources_server::Resources,
     },
 };
 use warren_core::{
@@ -61,24 +61,38 @@ const PENDING_WARNING: &str = "the resource takes effect when the group's first 
 #[tonic::async_trait]
 impl Resources for AdminServices {
     async fn create(&self, request: Request<CreateResourceRequest>) -> RpcResult<ResourceView> {
-        let apply =
-            |api: ScopedApi, actor, params| async move { create_resource(&api, &actor, params).await };
-        let subject = |params: &CreateResourceRequest| {
-            format!("{}/{} {}", params.group, params.name, redact_address(&params.target))
-                .trim_end()
-                .to_owned()
+        let apply = |api: ScopedApi, actor, params| async move {
+            create_resource(&api, &actor, params).await
         };
-        self.run_audited_change(request, "resources.create", apply, subject).await
+        let subject = |params: &CreateResourceRequest| {
+            format!(
+                "{}/{} {}",
+                params.group,
+                params.name,
+                redact_address(&params.target)
+            )
+            .trim_end()
+            .to_owned()
+        };
+        self.run_audited_change(request, "resources.create", apply, subject)
+            .await
     }
 
-    async fn list(&self, request: Request<ListResourcesRequest>) -> RpcResult<ListResourcesResponse> {
+    async fn list(
+        &self,
+        request: Request<ListResourcesRequest>,
+    ) -> RpcResult<ListResourcesResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
             .map_err(Problem::from)?;
         let mut groups = match params.group.as_str() {
             "" => {
-                api.context.control.refresh_all().await.map_err(Problem::from)?;
+                api.context
+                    .control
+                    .refresh_all()
+                    .await
+                    .map_err(Problem::from)?;
                 api.store.groups().await.map_err(Problem::from)?
             }
             text => {
@@ -87,9 +101,17 @@ impl Resources for AdminServices {
                 vec![group]
             }
         };
-        api.retain_customer_groups(&mut groups, &params.customer).await?;
-        let views: BTreeMap<_, _> = groups.iter().map(|group| (group.id, api.routing_table(group))).collect();
-        let metadata = api.store.resource_metadata(&groups).await.map_err(Problem::from)?;
+        api.retain_customer_groups(&mut groups, &params.customer)
+            .await?;
+        let views: BTreeMap<_, _> = groups
+            .iter()
+            .map(|group| (group.id, api.routing_table(group)))
+            .collect();
+        let metadata = api
+            .store
+            .resource_metadata(&groups)
+            .await
+            .map_err(Problem::from)?;
         let matching = groups.iter().flat_map(|group| {
             let view = views.get(&group.id).into_iter();
             let names = view.flat_map(|view| view.resources.keys());
@@ -99,14 +121,21 @@ impl Resources for AdminServices {
         });
         let mut matching: Vec<_> = matching.collect();
         let total = count_u32(&matching);
-        let next =
-            pagination::paginate(&mut matching, params.page_size, &params.page_token, |(_, label, name)| {
-                format!("{}/{name}", group_label_sort_key(label))
-            })?;
+        let next = pagination::paginate(
+            &mut matching,
+            params.page_size,
+            &params.page_token,
+            |(_, label, name)| format!("{}/{name}", group_label_sort_key(label)),
+        )?;
         let page_groups: BTreeSet<_> = matching.iter().map(|(group, ..)| *group).collect();
-        let groups = groups.into_iter().filter(|group| page_groups.contains(&group.id)).collect();
+        let groups = groups
+            .into_iter()
+            .filter(|group| page_groups.contains(&group.id))
+            .collect();
         let overview = api.load_overviews(groups).await?.into_iter();
-        let overview: BTreeMap<_, _> = overview.map(|overview| (overview.group.id, overview)).collect();
+        let overview: BTreeMap<_, _> = overview
+            .map(|overview| (overview.group.id, overview))
+            .collect();
         let resources = matching.iter().filter_map(|(group, _, name)| {
             let overview = overview.get(group)?;
             Some(resource_to_proto(
@@ -130,14 +159,18 @@ impl Resources for AdminServices {
         let group = api.find_group(&params.group).await?;
         let name: Name = validate::parse_field("name", &params.name)?;
         let config = api.read_config(&group).await?;
-        Ok(Response::new(describe_resource(&api, group, &config, &name).await?))
+        Ok(Response::new(
+            describe_resource(&api, group, &config, &name).await?,
+        ))
     }
 
     async fn update(&self, request: Request<UpdateResourceRequest>) -> RpcResult<ResourceView> {
-        let apply =
-            |api: ScopedApi, actor, params| async move { update_resource(&api, &actor, params).await };
+        let apply = |api: ScopedApi, actor, params| async move {
+            update_resource(&api, &actor, params).await
+        };
         let subject = |params: &UpdateResourceRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "resources.update", apply, subject).await
+        self.run_audited_change(request, "resources.update", apply, subject)
+            .await
     }
 
     async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
@@ -156,15 +189,21 @@ impl Resources for AdminServices {
             if let Some(address) = address {
                 api.audit.record_old_value(format_args!("listen {address}"));
             }
-            Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions: 0 })
+            Ok(ChangeResponse {
+                revision: outcome.config.revision(),
+                outdated_sessions: 0,
+            })
         };
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "resources.delete", apply, subject).await
+        self.run_audited_change(request, "resources.delete", apply, subject)
+            .await
     }
 
     async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {
         let api = self.scoped_api(&request)?;
-        Ok(Response::new(test_resource(&api, request.into_inner()).await?))
+        Ok(Response::new(
+            test_resource(&api, request.into_inner()).await?,
+        ))
     }
 }
 
@@ -179,11 +218,19 @@ async fn create_resource(
     if api.routing_table(&group).resources.contains_key(&name) {
         return Err(Problem::resource_exists(name.as_str()));
     }
-    let metadata =
-        MetadataUpdate::new(Some(&request.display_name), Some(&request.external_id), &request.labels)
-            .to_metadata()?;
+    let metadata = MetadataUpdate::new(
+        Some(&request.display_name),
+        Some(&request.external_id),
+        &request.labels,
+    )
+    .to_metadata()?;
     // An earlier resource of this name may have left its metadata behind.
-    let stale = api.store.resource_metadata(std::slice::from_ref(&group)).await?.get(group.id, &name).clone();
+    let stale = api
+        .store
+        .resource_metadata(std::slice::from_ref(&group))
+        .await?
+        .get(group.id, &name)
+        .clone();
     let update = (stale != metadata).then(|| stale.update_to(&metadata));
     if let Some(update) = &update {
         check_resource_metadata(api, &group, &name, update).await?;
@@ -191,7 +238,11 @@ async fn create_resource(
     let host = api.context.config.ingress.host;
     let listen = parse_listen(&request.listen, &api.context.config.ingress)?.unwrap_or_default();
     if listen != ListenAddress::default() {
-        check_listen_allowed(&api.context.config.ingress, actor, listen.with_default_host(host))?;
+        check_listen_allowed(
+            &api.context.config.ingress,
+            actor,
+            listen.with_default_host(host),
+        )?;
     }
     let changes = |config: &SignedConfig| {
         if config.resource(&name).is_some() {
@@ -199,13 +250,21 @@ async fn create_resource(
         }
         check_access_choice(
             None,
-            Exposure { resource: &settings, listen: Some(listen.with_default_host(host)) },
+            Exposure {
+                resource: &settings,
+                listen: Some(listen.with_default_host(host)),
+            },
             host,
         )?;
-        Ok(vec![Setting::resource(name.clone(), settings.clone(), listen)])
+        Ok(vec![Setting::resource(
+            name.clone(),
+            settings.clone(),
+            listen,
+        )])
     };
-    let editor =
-        ConfigEditor::new(api, &group, actor).expecting(request.expected_revision).requiring_ports(true);
+    let editor = ConfigEditor::new(api, &group, actor)
+        .expecting(request.expected_revision)
+        .requiring_ports(true);
     let outcome = editor.run(&changes).await;
     // An unconfirmed resource is committed, and takes effect later.
     if let Some(update) = update.filter(|_| api.audit.has_commit()) {
@@ -213,9 +272,15 @@ async fn create_resource(
     }
     let config = outcome?.config;
     let resource = routed_resource(&config, &name)?;
-    api.audit.record_new_value(format_args!("listen {}", resource.listen.with_default_host(host)));
+    api.audit.record_new_value(format_args!(
+        "listen {}",
+        resource.listen.with_default_host(host)
+    ));
     let described = describe_after_first_probe(api, group, &name, &resource, &metadata).await?;
-    Ok(ResourceView { config_revision: config.revision(), ..described })
+    Ok(ResourceView {
+        config_revision: config.revision(),
+        ..described
+    })
 }
 
 /// Describes a resource once all agents have probed it, or after a timeout.
@@ -259,7 +324,8 @@ async fn update_resource(
         check_resource_metadata(api, &group, &name, update).await?;
     }
     let ingress = &api.context.config.ingress;
-    let changes = |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
+    let changes =
+        |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
     let mut config = api.read_config(&group).await?;
     let before = api.routing_table(&group);
     let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
@@ -268,14 +334,20 @@ async fn update_resource(
         check_revision(&config, request.expected_revision)?;
     } else {
         let editor = ConfigEditor::new(api, &group, actor).expecting(request.expected_revision);
-        let is_moved = request.listen.as_ref().is_some_and(|listen| !listen.is_empty());
+        let is_moved = request
+            .listen
+            .as_ref()
+            .is_some_and(|listen| !listen.is_empty());
         config = editor.requiring_ports(is_moved).run(&changes).await?.config;
     }
     if let Some(update) = &metadata {
         update_resource_metadata(api, &group, &name, update).await?;
     }
     let outdated_sessions = count_left_behind(api, &group, &before).await;
-    Ok(ResourceView { outdated_sessions, ..describe_resource(api, group, &config, &name).await? })
+    Ok(ResourceView {
+        outdated_sessions,
+        ..describe_resource(api, group, &config, &name).await?
+    })
 }
 
 async fn describe_resource(
@@ -285,16 +357,30 @@ async fn describe_resource(
     name: &Name,
 ) -> Result<ResourceView, Problem> {
     let resource = routed_resource(config, name)?;
-    let metadata = api.store.resource_metadata(std::slice::from_ref(&group)).await?;
+    let metadata = api
+        .store
+        .resource_metadata(std::slice::from_ref(&group))
+        .await?;
     let overview = api.load_overview(group).await?;
-    let described = resource_to_proto(api, &overview, name, &resource, metadata.get(overview.group.id, name));
-    Ok(ResourceView { config_revision: config.revision(), ..described })
+    let described = resource_to_proto(
+        api,
+        &overview,
+        name,
+        &resource,
+        metadata.get(overview.group.id, name),
+    );
+    Ok(ResourceView {
+        config_revision: config.revision(),
+        ..described
+    })
 }
 
 fn routed_resource(config: &SignedConfig, name: &Name) -> Result<RoutedResource, Problem> {
     let entry = config.entry(&SettingKey::Resource(name.clone()));
     let resource = entry.and_then(|entry| RoutedResource::from_entry(entry));
-    resource.map(|(_, resource)| resource).ok_or_else(|| Problem::not_found("resource", name.as_str()))
+    resource
+        .map(|(_, resource)| resource)
+        .ok_or_else(|| Problem::not_found("resource", name.as_str()))
 }
 
 /// Returns the resource `name` in `config` with the fields that `request` sets.
@@ -304,7 +390,9 @@ fn updated_resource(
     request: &UpdateResourceRequest,
     ingress: &IngressConfig,
 ) -> Result<Setting, Problem> {
-    let current = config.resource(name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
+    let current = config
+        .resource(name)
+        .ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
     let update = request.to_spec()?;
     let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
     let resource = validate_spec(update.merged_with(&current.resource))?;
@@ -319,7 +407,11 @@ fn updated_resource(
             "this update would allow connections to resource `{name}` without a token; \
              set `callers` to `token` to require a token, or to `open` to confirm the change"
         );
-        return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
+        return Err(Problem::new(
+            Code::FailedPrecondition,
+            "would_remove_auth",
+            message,
+        ));
     }
     let named = parse_listen(request.listen.as_deref().unwrap_or_default(), ingress)?;
     let listen = named.unwrap_or_else(|| config.kept_address(name, &resource));
@@ -327,14 +419,21 @@ fn updated_resource(
         resource: &current.resource,
         listen: Some(current.listen.with_default_host(ingress.host)),
     };
-    let after = Exposure { resource: &resource, listen: Some(listen.with_default_host(ingress.host)) };
+    let after = Exposure {
+        resource: &resource,
+        listen: Some(listen.with_default_host(ingress.host)),
+    };
     check_access_choice(Some(before), after, ingress.host)?;
     Ok(Setting::resource(name.clone(), resource, listen))
 }
 
 /// Validates a resource, so that errors name the fields of the request.
 fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
-    if spec.description.as_ref().is_some_and(|text| text.len() > MAX_DESCRIPTION_BYTES) {
+    if spec
+        .description
+        .as_ref()
+        .is_some_and(|text| text.len() > MAX_DESCRIPTION_BYTES)
+    {
         let message = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long");
         return Err(Problem::invalid_field("description", message));
     }
@@ -351,20 +450,35 @@ pub(crate) fn resource_to_proto(
     resource: &RoutedResource,
     metadata: &Metadata,
 ) -> ResourceView {
-    let members = overview.snapshot().map(|view| view.selected_agents(name, &resource.resource));
+    let members = overview
+        .snapshot()
+        .map(|view| view.selected_agents(name, &resource.resource));
     let members = members.unwrap_or_default();
-    let serving = members.iter().copied().filter(|id| overview.accepts_sessions(*id));
+    let serving = members
+        .iter()
+        .copied()
+        .filter(|id| overview.accepts_sessions(*id));
     let (probed, pending): (Vec<AgentId>, Vec<AgentId>) =
         serving.partition(|id| overview.has_probed_revision(*id, resource.revision));
     let healthy = probed.iter().filter(|&&id| {
-        overview.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
+        overview
+            .snapshot()
+            .map_or(HealthState::Up, |view| view.resource_status(id, name))
+            == HealthState::Up
     });
-    let healthy = healthy.filter(|id| !overview.is_ejected(**id, name)).count();
+    let healthy = healthy
+        .filter(|id| !overview.is_ejected(**id, name))
+        .count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let listen = Some(api.context.ingress.local_address(resource.listen)).filter(|listen| listen.port() != 0);
-    let needs_choice = listen.is_some_and(|listen| resource.resource.needs_access_choice(listen.ip()));
+    let listen = Some(api.context.ingress.local_address(resource.listen))
+        .filter(|listen| listen.port() != 0);
+    let needs_choice =
+        listen.is_some_and(|listen| resource.resource.needs_access_choice(listen.ip()));
     // Unlike the config document, the API also shows default values.
-    let spec = ResourceSpec { when_down: Some(resource.resource.when_down), ..(&resource.resource).into() };
+    let spec = ResourceSpec {
+        when_down: Some(resource.resource.when_down),
+        ..(&resource.resource).into()
+    };
     let view = ResourceView {
         name: name.to_string(),
         group: overview.group.label(),
@@ -372,7 +486,12 @@ pub(crate) fn resource_to_proto(
         external_id: metadata.external_id.clone(),
         labels: metadata.labels.clone().into_iter().collect(),
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
-        auth: if needs_choice { Auth::Token } else { convert::auth(&resource.resource) }.into(),
+        auth: if needs_choice {
+            Auth::Token
+        } else {
+            convert::auth(&resource.resource)
+        }
+        .into(),
         revision: resource.revision,
         healthy_agents: count(healthy),
         total_agents: count(members.len()),
@@ -383,17 +502,34 @@ pub(crate) fn resource_to_proto(
             .unwrap_or_default(),
         warnings: overview
             .snapshot()
-            .map(|view| warnings::agent_selection_warnings(view, &resource.resource, members.len(), healthy))
+            .map(|view| {
+                warnings::agent_selection_warnings(view, &resource.resource, members.len(), healthy)
+            })
             .into_iter()
             .flatten()
-            .chain(overview.snapshot().is_none().then(|| PENDING_WARNING.to_owned()))
+            .chain(
+                overview
+                    .snapshot()
+                    .is_none()
+                    .then(|| PENDING_WARNING.to_owned()),
+            )
             .chain(needs_choice.then(|| {
-                format!("the port is closed, because it would have no authentication; {ACCESS_ADVICE}")
+                format!(
+                    "the port is closed, because it would have no authentication; {ACCESS_ADVICE}"
+                )
             }))
-            .chain(warren_core::status::target_usage::device_warning(&resource.resource))
+            .chain(warren_core::status::target_usage::device_warning(
+                &resource.resource,
+            ))
             .collect(),
         problems: overview.errors_for_resource(name),
-        failing_targets: overview.health.evaluation.failing_targets.get(name).cloned().unwrap_or_default(),
+        failing_targets: overview
+            .health
+            .evaluation
+            .failing_targets
+            .get(name)
+            .cloned()
+            .unwrap_or_default(),
         conditions: overview.resource_conditions(name),
         config_revision: overview.table.revision,
         ..Default::default()

@@ -7,8 +7,8 @@ use warren_api::{
     convert::secret_policy_to_proto,
     time,
     v1::{
-        AgentSiteKey, DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse,
-        Secret, SetSecretRequest, secrets_server::Secrets,
+        AgentSiteKey, DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest,
+        ListSecretsResponse, Secret, SetSecretRequest, secrets_server::Secrets,
     },
 };
 use warren_core::{
@@ -40,19 +40,26 @@ impl Secrets for AdminServices {
                 let message = format!("must be encrypted with the site's public key: {error}");
                 Problem::invalid_field("sealed_value", message)
             })?;
-            check_site_key(sealed.fingerprint, &api.load_overview(group.clone()).await?.site_keys())?;
+            check_site_key(
+                sealed.fingerprint,
+                &api.load_overview(group.clone()).await?.site_keys(),
+            )?;
             retire_current_value(&api, &group, &name, Some(&params.sealed_value)).await?;
             let secret = Arc::new(StoredSecret {
                 text: params.sealed_value,
                 author: actor.0.label(),
                 at_ms: now_ms(),
             });
-            let changes = |_: &SignedConfig| Ok(vec![Setting::Secret(name.clone(), Some(secret.clone()))]);
-            ConfigEditor::new(&api, &group, &actor).run(&changes).await?;
+            let changes =
+                |_: &SignedConfig| Ok(vec![Setting::Secret(name.clone(), Some(secret.clone()))]);
+            ConfigEditor::new(&api, &group, &actor)
+                .run(&changes)
+                .await?;
             Ok(secret_to_proto(&group, &name, &secret))
         };
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "secrets.set", apply, subject).await
+        self.run_audited_change(request, "secrets.set", apply, subject)
+            .await
     }
 
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
@@ -61,30 +68,40 @@ impl Secrets for AdminServices {
         let config = api.read_config(&group).await?;
         let overview = api.load_overview(group.clone()).await?;
         Ok(Response::new(ListSecretsResponse {
-            secrets: config.secrets().map(|(name, secret)| secret_to_proto(&group, name, secret)).collect(),
+            secrets: config
+                .secrets()
+                .map(|(name, secret)| secret_to_proto(&group, name, secret))
+                .collect(),
             group_id: group.id.to_string(),
             site_keys: overview.site_keys(),
         }))
     }
 
-    async fn delete(&self, request: Request<DeleteSecretRequest>) -> RpcResult<DeleteSecretResponse> {
+    async fn delete(
+        &self,
+        request: Request<DeleteSecretRequest>,
+    ) -> RpcResult<DeleteSecretResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: DeleteSecretRequest| async move {
             let group = api.find_group(&params.group).await?;
             let name: Name = validate::parse_field("name", &params.name)?;
             retire_current_value(&api, &group, &name, None).await?;
-            let changes = |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
-                true => Ok(vec![Setting::Secret(name.clone(), None)]),
-                false => Err(Problem::new(
-                    Code::FailedPrecondition,
-                    "unknown_secret",
-                    format!("secret `{name}` not found"),
-                )),
-            };
-            ConfigEditor::new(&api, &group, &actor).run(&changes).await?;
+            let changes =
+                |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
+                    true => Ok(vec![Setting::Secret(name.clone(), None)]),
+                    false => Err(Problem::new(
+                        Code::FailedPrecondition,
+                        "unknown_secret",
+                        format!("secret `{name}` not found"),
+                    )),
+                };
+            ConfigEditor::new(&api, &group, &actor)
+                .run(&changes)
+                .await?;
             Ok(DeleteSecretResponse {})
         };
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "secrets.delete", apply, subject).await
+        self.run_audited_change(request, "secrets.delete", apply, subject)
+            .await
     }
 }
 
@@ -96,7 +113,10 @@ async fn retire_current_value(
     new: Option<&str>,
 ) -> Result<(), Problem> {
     let config = api.read_config(group).await?;
-    let old = config.secrets().find(|(known, _)| *known == name).map(|(_, secret)| hash_secret(&secret.text));
+    let old = config
+        .secrets()
+        .find(|(known, _)| *known == name)
+        .map(|(_, secret)| hash_secret(&secret.text));
     if api
         .store
         .checked_for_group(group)?
@@ -114,7 +134,9 @@ async fn retire_current_value(
 ///
 /// One agent with the key is enough: while a key is rotated, the agents have different keys.
 fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Problem> {
-    let keys = reported.iter().filter_map(|agent| agent.public_key.parse::<SitePublicKey>().ok());
+    let keys = reported
+        .iter()
+        .filter_map(|agent| agent.public_key.parse::<SitePublicKey>().ok());
     let fingerprints: Vec<_> = keys.map(|key| key.fingerprint()).collect();
     // Without any connected agent, the edit fails with a more useful error, unless the group is new.
     if reported.is_empty() || fingerprints.iter().any(|loaded| loaded == fingerprint) {
@@ -136,7 +158,10 @@ fn secret_to_proto(group: &GroupRecord, name: &Name, secret: &StoredSecret) -> S
         group: group.name.to_string(),
         author: secret.author.clone(),
         update_time: time::from_millis(secret.at_ms),
-        site_key_fingerprint: sealed.as_ref().map(|sealed| sealed.fingerprint.to_owned()).unwrap_or_default(),
+        site_key_fingerprint: sealed
+            .as_ref()
+            .map(|sealed| sealed.fingerprint.to_owned())
+            .unwrap_or_default(),
         policy: sealed.map(|sealed| secret_policy_to_proto(&sealed.policy)),
     }
 }
@@ -155,7 +180,11 @@ mod tests {
                 agent_name: "agent".to_owned(),
                 public_key: key.map(|key| key.public().to_string()).unwrap_or_default(),
             };
-            check_site_key(&new.public().fingerprint(), &keys.iter().map(report).collect::<Vec<_>>()).is_ok()
+            check_site_key(
+                &new.public().fingerprint(),
+                &keys.iter().map(report).collect::<Vec<_>>(),
+            )
+            .is_ok()
         };
         assert!(accepts(&[Some(&new)]) && accepts(&[Some(&old), None, Some(&new)]));
         assert!(!accepts(&[Some(&old)]) && !accepts(&[None]));

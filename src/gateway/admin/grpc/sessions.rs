@@ -9,9 +9,9 @@ use std::{
 use tokio::task::yield_now;
 use tonic::{Code, Request, Response};
 use warren_api::v1::{
-    BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, GetSessionRequest, ListSessionsRequest,
-    ListSessionsResponse, Session, TerminateSessionRequest, TerminateSessionResponse,
-    sessions_server::Sessions,
+    BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, GetSessionRequest,
+    ListSessionsRequest, ListSessionsResponse, Session, TerminateSessionRequest,
+    TerminateSessionResponse, sessions_server::Sessions,
 };
 use warren_core::{
     id::{AgentId, GroupId},
@@ -61,11 +61,17 @@ impl Sessions for AdminServices {
             ..build_session_filter(&api, &params).await?
         };
         let limit = filter.limit;
-        let interval_s =
-            validate::duration_seconds("count_interval", params.count_interval, counts::MAX_INTERVAL)?;
+        let interval_s = validate::duration_seconds(
+            "count_interval",
+            params.count_interval,
+            counts::MAX_INTERVAL,
+        )?;
         let mut counts = Vec::new();
         if let Some(interval_s) = interval_s.and_then(NonZeroU64::new) {
-            let counted = api.store.session_counts(counts::counting_filter(&filter, interval_s)).await;
+            let counted = api
+                .store
+                .session_counts(counts::counting_filter(&filter, interval_s))
+                .await;
             counts = counts::counts_to_proto(counted.map_err(Problem::from)?);
         }
         let (records, open) = api.store.sessions(filter).await.map_err(Problem::from)?;
@@ -80,12 +86,18 @@ impl Sessions for AdminServices {
             }
         }
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
-        let mut list = ListSessionsResponse { sessions, total_open, counts, ..Default::default() };
+        let mut list = ListSessionsResponse {
+            sessions,
+            total_open,
+            counts,
+            ..Default::default()
+        };
         if let Some(fanout) = fanout {
             let on_response = |gateway, mut response: ListSessionsResponse| {
                 let sessions = response.sessions.into_iter();
-                response.sessions =
-                    sessions.map(|session| api.context.identify_session(session, gateway)).collect();
+                response.sessions = sessions
+                    .map(|session| api.context.identify_session(session, gateway))
+                    .collect();
                 merge::merge_peer_sessions(&mut list, response, limit);
             };
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
@@ -106,18 +118,29 @@ impl Sessions for AdminServices {
         let (local, remote) = match params.id.parse()? {
             SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
                 // If this process does not have the session, one of its predecessors may.
-                (api.store.session(number).await, Some((number.to_string(), Some(own_id))))
+                (
+                    api.store.session(number).await,
+                    Some((number.to_string(), Some(own_id))),
+                )
             }
-            SessionRef::Number { number, gateway } => (Ok(None), Some((number.to_string(), gateway))),
-            SessionRef::Trace(trace) => {
-                (api.store.session_by_trace(trace).await, Some((params.id.clone(), None)))
+            SessionRef::Number { number, gateway } => {
+                (Ok(None), Some((number.to_string(), gateway)))
             }
+            SessionRef::Trace(trace) => (
+                api.store.session_by_trace(trace).await,
+                Some((params.id.clone(), None)),
+            ),
         };
         let mut found = None;
         if let Some(local) = local.map_err(Problem::from)? {
-            found = Some(api.context.session_to_proto(local, &group_names(&api).await?));
+            found = Some(
+                api.context
+                    .session_to_proto(local, &group_names(&api).await?),
+            );
         }
-        let is_complete = found.as_ref().is_some_and(|session| !session.attempts.is_empty());
+        let is_complete = found
+            .as_ref()
+            .is_some_and(|session| !session.attempts.is_empty());
         let mut failures = PeerFailures::new();
         if let (Some(fanout), Some((id, at)), false) = (fanout, remote, is_complete) {
             let on_response = |gateway, response| {
@@ -128,11 +151,16 @@ impl Sessions for AdminServices {
             };
             let request = GetSessionRequest { id };
             failures = match at {
-                Some(gateway) => api.query_peer(&fanout, &request, gateway, on_response).await,
+                Some(gateway) => {
+                    api.query_peer(&fanout, &request, gateway, on_response)
+                        .await
+                }
                 None => api.query_all_peers(&fanout, &request, on_response).await?,
             };
         }
-        found.map(Response::new).ok_or_else(|| merge::session_not_found_error(&params.id, &failures).into())
+        found
+            .map(Response::new)
+            .ok_or_else(|| merge::session_not_found_error(&params.id, &failures).into())
     }
 
     async fn terminate(
@@ -156,9 +184,17 @@ impl Sessions for AdminServices {
                         params.id,
                         local.outcome.as_str()
                     );
-                    return Err(Problem::new(Code::FailedPrecondition, "session_ended", message));
+                    return Err(Problem::new(
+                        Code::FailedPrecondition,
+                        "session_ended",
+                        message,
+                    ));
                 }
-                if api.context.registry.reset_session(local, &format!("terminated by {}", user.label())) {
+                if api
+                    .context
+                    .registry
+                    .reset_session(local, &format!("terminated by {}", user.label()))
+                {
                     return Ok(TerminateSessionResponse {});
                 }
             }
@@ -167,10 +203,15 @@ impl Sessions for AdminServices {
             let mut terminated = false;
             let mut failures = PeerFailures::new();
             if let Some(fanout) = fanout {
-                let request = TerminateSessionRequest { id: id.clone().unwrap_or_else(|| params.id.clone()) };
+                let request = TerminateSessionRequest {
+                    id: id.clone().unwrap_or_else(|| params.id.clone()),
+                };
                 let on_response = |_, TerminateSessionResponse {}| terminated = true;
                 failures = match at.filter(|_| id.is_none()) {
-                    Some(gateway) => api.query_peer(&fanout, &request, gateway, on_response).await,
+                    Some(gateway) => {
+                        api.query_peer(&fanout, &request, gateway, on_response)
+                            .await
+                    }
                     None => api.query_all_peers(&fanout, &request, on_response).await?,
                 };
             }
@@ -180,7 +221,10 @@ impl Sessions for AdminServices {
                 Err(merge::session_not_found_error(&params.id, &failures))
             }
         };
-        self.run_audited_change(request, "sessions.terminate", apply, |params| params.id.clone()).await
+        self.run_audited_change(request, "sessions.terminate", apply, |params| {
+            params.id.clone()
+        })
+        .await
     }
 
     async fn batch_terminate(
@@ -194,15 +238,28 @@ impl Sessions for AdminServices {
         }
         let apply = |api: ScopedApi, Actor(user): Actor, params| async move {
             let response = batch::terminate(&api, &user.label(), &params).await?;
-            api.audit.record_old_value(format_args!("{} sessions", response.count));
+            api.audit
+                .record_old_value(format_args!("{} sessions", response.count));
             Ok(response)
         };
-        self.run_audited_change(request, "sessions.batch-terminate", apply, batch::describe_filters).await
+        self.run_audited_change(
+            request,
+            "sessions.batch-terminate",
+            apply,
+            batch::describe_filters,
+        )
+        .await
     }
 }
 
 async fn group_names(api: &ScopedApi) -> Result<BTreeMap<GroupId, String>, Problem> {
-    Ok(api.store.groups().await?.into_iter().map(|group| (group.id, group.label())).collect())
+    Ok(api
+        .store
+        .groups()
+        .await?
+        .into_iter()
+        .map(|group| (group.id, group.label()))
+        .collect())
 }
 
 async fn build_session_filter(
@@ -212,7 +269,10 @@ async fn build_session_filter(
     let since_ms = validate::timestamp_millis("since_time", request.since_time)?;
     let until_ms = validate::timestamp_millis("until_time", request.until_time)?;
     if request.search.len() > MAX_SEARCH_BYTES {
-        return Err(Problem::invalid_field("search", format!("must be at most {MAX_SEARCH_BYTES} bytes")));
+        return Err(Problem::invalid_field(
+            "search",
+            format!("must be at most {MAX_SEARCH_BYTES} bytes"),
+        ));
     }
     Ok(SessionFilter {
         group: match request.group.as_str() {
@@ -231,7 +291,10 @@ async fn build_session_filter(
         until: (until_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(until_ms)),
         outcome: (!request.outcome.is_empty()).then(|| request.outcome.clone()),
         omit_open: request.omit_open,
-        ended: request.include_closed || request.failed || request.omit_open || !request.outcome.is_empty(),
+        ended: request.include_closed
+            || request.failed
+            || request.omit_open
+            || !request.outcome.is_empty(),
         limit: match usize::try_from(request.page_size).unwrap_or(usize::MAX) {
             0 => DEFAULT_PAGE_SIZE,
             limit => limit.min(MAX_PAGE_SIZE),

@@ -8,9 +8,9 @@ use tracing::error;
 use warren_api::{
     time,
     v1::{
-        CreateTokenRequest, CreateTokenResponse, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
-        RevokeTokenResponse, RotateTokensRequest, RotateTokensResponse, Token, TokenState,
-        tokens_server::Tokens,
+        CreateTokenRequest, CreateTokenResponse, ListTokensRequest, ListTokensResponse,
+        RevokeTokenRequest, RevokeTokenResponse, RotateTokensRequest, RotateTokensResponse, Token,
+        TokenState, tokens_server::Tokens,
     },
 };
 use warren_core::{
@@ -36,8 +36,12 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400
 #[tonic::async_trait]
 impl Tokens for AdminServices {
     async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
-        let apply = |api: ScopedApi, actor, params| async move { create_token(&api, &actor, params).await };
-        self.run_audited_change(request, "tokens.create", apply, |params| params.group.clone()).await
+        let apply =
+            |api: ScopedApi, actor, params| async move { create_token(&api, &actor, params).await };
+        self.run_audited_change(request, "tokens.create", apply, |params| {
+            params.group.clone()
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListTokensRequest>) -> RpcResult<ListTokensResponse> {
@@ -53,35 +57,63 @@ impl Tokens for AdminServices {
             Some(token_to_proto(token, group, now_s))
         });
         let state = request.get_ref().state();
-        let mut tokens: Vec<_> =
-            tokens.filter(|token| state == TokenState::Unspecified || token.state() == state).collect();
+        let mut tokens: Vec<_> = tokens
+            .filter(|token| state == TokenState::Unspecified || token.state() == state)
+            .collect();
         let params = request.get_ref();
         let total = pagination::count_u32(&tokens);
         // Sort the newest first.
-        let key =
-            |token: &Token| format!("{:016x},{}", u64::MAX - time::to_millis(token.create_time), token.id);
+        let key = |token: &Token| {
+            format!(
+                "{:016x},{}",
+                u64::MAX - time::to_millis(token.create_time),
+                token.id
+            )
+        };
         let next = pagination::paginate(&mut tokens, params.page_size, &params.page_token, key)?;
-        Ok(Response::new(ListTokensResponse { tokens, next_page_token: next, total_size: total }))
+        Ok(Response::new(ListTokensResponse {
+            tokens,
+            next_page_token: next,
+            total_size: total,
+        }))
     }
 
-    async fn rotate(&self, request: Request<RotateTokensRequest>) -> RpcResult<RotateTokensResponse> {
+    async fn rotate(
+        &self,
+        request: Request<RotateTokensRequest>,
+    ) -> RpcResult<RotateTokensResponse> {
         let apply = |api: ScopedApi, _, params: RotateTokensRequest| async move {
             let group = api.find_group(&params.group).await?;
-            let generation = api.store.checked_for_group(&group)?.tokens().invalidate_all(group.id).await?;
-            api.audit.record_old_value(format_args!("generation {}", group.generation));
-            api.audit.record_new_value(format_args!("generation {generation}"));
+            let generation = api
+                .store
+                .checked_for_group(&group)?
+                .tokens()
+                .invalidate_all(group.id)
+                .await?;
+            api.audit
+                .record_old_value(format_args!("generation {}", group.generation));
+            api.audit
+                .record_new_value(format_args!("generation {generation}"));
             Ok(RotateTokensResponse { generation })
         };
-        self.run_audited_change(request, "tokens.rotate", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "tokens.rotate", apply, |params| {
+            params.group.clone()
+        })
+        .await
     }
 
     async fn revoke(&self, request: Request<RevokeTokenRequest>) -> RpcResult<RevokeTokenResponse> {
         let apply = |api: ScopedApi, _, params: RevokeTokenRequest| async move {
             let (token, group) = api.find_token(&params.id).await?;
-            api.store.checked_for_group(&group)?.tokens().revoke(token.id, now_s()).await?;
+            api.store
+                .checked_for_group(&group)?
+                .tokens()
+                .revoke(token.id, now_s())
+                .await?;
             Ok(RevokeTokenResponse {})
         };
-        self.run_audited_change(request, "tokens.revoke", apply, |params| params.id.clone()).await
+        self.run_audited_change(request, "tokens.revoke", apply, |params| params.id.clone())
+            .await
     }
 }
 
@@ -107,7 +139,12 @@ async fn create_token(
     .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
     let store = api.store.checked_for_group(&group)?;
     api.check_quota(Quota::Tokens, 1).await?;
-    let members_offline = api.context.control.group(group.id).are_members_offline().await?;
+    let members_offline = api
+        .context
+        .control
+        .group(group.id)
+        .are_members_offline()
+        .await?;
     let now_s = now_s();
     let record = TokenRecord {
         id: TokenId::from_random(rand::rng().random()),
@@ -136,32 +173,65 @@ async fn create_token(
         expires_at: record.expires_s,
         max_uses: record.max_uses,
         generation: record.generation,
-        ca_fingerprint: Some(api.context.ca.current().gateway_root().fingerprint().to_string()),
+        ca_fingerprint: Some(
+            api.context
+                .ca
+                .current()
+                .gateway_root()
+                .fingerprint()
+                .to_string(),
+        ),
     };
     let token = api.context.token_key.issue(&claims).map_err(|sign_error| {
-        error!(error = error_chain(&sign_error), "failed to sign registration token");
+        error!(
+            error = error_chain(&sign_error),
+            "failed to sign registration token"
+        );
         Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
     })?;
     store.tokens().create(&record).await?;
-    let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
+    let uses = record
+        .max_uses
+        .map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
     api.audit.record_new_value(format_args!(
         "token {}, max uses {uses}, expires {}{}{}",
         record.id,
         format_timestamp(record.expires_s),
         if record.ephemeral { ", ephemeral" } else { "" },
-        if record.allow_relay { ", relay allowed" } else { "" },
+        if record.allow_relay {
+            ", relay allowed"
+        } else {
+            ""
+        },
     ));
     let expected_agents = group.expected_agents;
     let has_site_key = request.site_key_placeholder;
-    let install = InstallRequest { token: &token, record: &record, expected_agents, has_site_key };
+    let install = InstallRequest {
+        token: &token,
+        record: &record,
+        expected_agents,
+        has_site_key,
+    };
     let install = Some(build_install_commands(&api.context.config, &install));
-    Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token, install })
+    Ok(CreateTokenResponse {
+        info: Some(token_to_proto(&record, &group, now_s)),
+        token,
+        install,
+    })
 }
 
 /// Checks that the customer in the request, if any, owns the group.
-fn check_customer_owns_group(request: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Problem> {
-    let field = if request.org_only { "org_only" } else { "customer" };
-    let invalid = |message: String| Err(Problem::invalid_field(field, message).with_reason("wrong_customer"));
+fn check_customer_owns_group(
+    request: &CreateTokenRequest,
+    group: &GroupRecord,
+) -> Result<(), Problem> {
+    let field = if request.org_only {
+        "org_only"
+    } else {
+        "customer"
+    };
+    let invalid =
+        |message: String| Err(Problem::invalid_field(field, message).with_reason("wrong_customer"));
     if request.org_only && !request.customer.is_empty() {
         return invalid("cannot be combined with `customer`".to_owned());
     }
@@ -179,9 +249,10 @@ fn check_customer_owns_group(request: &CreateTokenRequest, group: &GroupRecord) 
                 group.name, owner.name, request.customer
             ))
         }
-        None if !request.customer.is_empty() => {
-            invalid(format!("group `{}` does not belong to a customer", group.name))
-        }
+        None if !request.customer.is_empty() => invalid(format!(
+            "group `{}` does not belong to a customer",
+            group.name
+        )),
         _ => Ok(()),
     }
 }
@@ -190,7 +261,11 @@ fn token_to_proto(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token
     Token {
         id: token.id.to_string(),
         group: group.name.to_string(),
-        customer: group.customer.as_ref().map(|customer| customer.name.to_string()).unwrap_or_default(),
+        customer: group
+            .customer
+            .as_ref()
+            .map(|customer| customer.name.to_string())
+            .unwrap_or_default(),
         create_time: time::from_seconds(token.created_s),
         expire_time: time::from_seconds(token.expires_s),
         max_uses: token.max_uses.unwrap_or_default(),

@@ -38,7 +38,9 @@ impl Traffic for AdminServices {
     async fn get_overview(&self, request: Request<GetOverviewRequest>) -> RpcResult<Overview> {
         let api = self.scoped_api(&request)?;
         let fanout = FanoutContext::from_request(&request);
-        Ok(Response::new(load_traffic_overview(&api, fanout, request.into_inner()).await?))
+        Ok(Response::new(
+            load_traffic_overview(&api, fanout, request.into_inner()).await?,
+        ))
     }
 
     async fn get_group(&self, request: Request<GetGroupTrafficRequest>) -> RpcResult<GroupTraffic> {
@@ -53,7 +55,9 @@ impl Traffic for AdminServices {
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
             traffic.unreachable = unreachable_gateways(failures);
         }
-        traffic.agents.sort_by(|a, b| (&a.agent_name, &a.agent_id).cmp(&(&b.agent_name, &b.agent_id)));
+        traffic
+            .agents
+            .sort_by(|a, b| (&a.agent_name, &a.agent_id).cmp(&(&b.agent_name, &b.agent_id)));
         merge::sort_newest_first(&mut traffic.markers, &mut traffic.failures);
         Ok(Response::new(traffic))
     }
@@ -61,10 +65,15 @@ impl Traffic for AdminServices {
     async fn get_topology(&self, request: Request<GetTopologyRequest>) -> RpcResult<Topology> {
         let api = self.scoped_api(&request)?;
         let fanout = FanoutContext::from_request(&request);
-        Ok(Response::new(load_topology(&api, fanout, request.into_inner()).await?))
+        Ok(Response::new(
+            load_topology(&api, fanout, request.into_inner()).await?,
+        ))
     }
 
-    async fn get_current(&self, request: Request<GetCurrentTrafficRequest>) -> RpcResult<CurrentTraffic> {
+    async fn get_current(
+        &self,
+        request: Request<GetCurrentTrafficRequest>,
+    ) -> RpcResult<CurrentTraffic> {
         let api = self.scoped_api(&request)?;
         let fanout = FanoutContext::from_request(&request);
         let groups = api.store.groups().await.map_err(Problem::from)?;
@@ -75,7 +84,9 @@ impl Traffic for AdminServices {
                 merge::add_rates(&mut current.rates, peer.rates);
                 current.edges.extend(peer.edges);
             };
-            let failures = api.query_all_peers(&fanout, request.get_ref(), on_response).await?;
+            let failures = api
+                .query_all_peers(&fanout, request.get_ref(), on_response)
+                .await?;
             current.unreachable = unreachable_gateways(failures);
         }
         current.edges.sort_by_cached_key(|edge| {
@@ -89,7 +100,13 @@ impl Traffic for AdminServices {
 }
 
 async fn agent_names_in(api: &ScopedApi, group: &GroupRecord) -> Result<AgentNames, Problem> {
-    Ok(AgentNames::new(&api.store.checked_for_group(group)?.agents().list_in_group(group.id).await?))
+    Ok(AgentNames::new(
+        &api.store
+            .checked_for_group(group)?
+            .agents()
+            .list_in_group(group.id)
+            .await?,
+    ))
 }
 
 fn local_group_traffic(
@@ -104,34 +121,56 @@ fn local_group_traffic(
     let timeline = traffic.timeline(range);
     let agents = history.agents().iter().filter_map(|(id, series)| {
         let steps = convert::sum_steps([series], range, &timeline);
-        steps.iter().any(|step| *step != TrafficCounts::default()).then(|| TrafficSeries {
-            agent_id: id.to_string(),
-            agent_name: names.get(*id),
-            ..convert::series(&steps, &timeline)
-        })
+        steps
+            .iter()
+            .any(|step| *step != TrafficCounts::default())
+            .then(|| TrafficSeries {
+                agent_id: id.to_string(),
+                agent_name: names.get(*id),
+                ..convert::series(&steps, &timeline)
+            })
     });
-    let markers = history.markers().filter(|marker| marker.time_ms >= timeline.start_s * 1_000);
+    let markers = history
+        .markers()
+        .filter(|marker| marker.time_ms >= timeline.start_s * 1_000);
     let failures = history.failures().iter();
     GroupTraffic {
         start_time: time::from_seconds(timeline.start_s),
         step: Some(time::seconds(timeline.step_s)),
         recorded_since_time: time::from_seconds(timeline.recorded_since_s),
-        rates: Some(convert::rates(history.current(), traffic.current_window_s())),
-        total: Some(convert::series(&convert::sum_steps([history.total()], range, &timeline), &timeline)),
+        rates: Some(convert::rates(
+            history.current(),
+            traffic.current_window_s(),
+        )),
+        total: Some(convert::series(
+            &convert::sum_steps([history.total()], range, &timeline),
+            &timeline,
+        )),
         agents: agents.collect(),
-        markers: markers.map(|marker| convert::marker(marker, group, names)).collect(),
-        failures: failures.map(|failure| convert::failure(failure, Some(group), &traffic)).collect(),
+        markers: markers
+            .map(|marker| convert::marker(marker, group, names))
+            .collect(),
+        failures: failures
+            .map(|failure| convert::failure(failure, Some(group), &traffic))
+            .collect(),
         unreachable: Vec::new(),
     }
 }
 
-fn local_current_traffic(api: &ScopedApi, groups: &[GroupRecord], names: &AgentNames) -> CurrentTraffic {
+fn local_current_traffic(
+    api: &ScopedApi,
+    groups: &[GroupRecord],
+    names: &AgentNames,
+) -> CurrentTraffic {
     let traffic = api.store.traffic();
     let window_s = traffic.current_window_s();
     let gateway = api.context.gateway.to_string();
     let mut total = CurrentCounts::default();
     let mut edges = Vec::new();
-    for (group, history) in groups.iter().filter_map(|group| Some((group, traffic.group(group)?))) {
+    for (group, history) in groups
+        .iter()
+        .filter_map(|group| Some((group, traffic.group(group)?)))
+    {
         total += history.current();
         edges.extend(history.edges().map(|(key, current)| TrafficEdge {
             gateway: gateway.clone(),
@@ -143,5 +182,9 @@ fn local_current_traffic(api: &ScopedApi, groups: &[GroupRecord], names: &AgentN
             connect_duration: convert::mean_connect_duration(current.counts),
         }));
     }
-    CurrentTraffic { rates: Some(convert::rates(total, window_s)), edges, unreachable: Vec::new() }
+    CurrentTraffic {
+        rates: Some(convert::rates(total, window_s)),
+        edges,
+        unreachable: Vec::new(),
+    }
 }

@@ -8,9 +8,9 @@ use warren_api::{
     enum_names::ApiEnum,
     time,
     v1::{
-        self, CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, GetUserRequest,
-        ListUsersRequest, ListUsersResponse, RenewUserRequest, RenewUserResponse, SignOutRequest,
-        SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
+        self, CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse,
+        GetUserRequest, ListUsersRequest, ListUsersResponse, RenewUserRequest, RenewUserResponse,
+        SignOutRequest, SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
     },
 };
 use warren_core::{id::UserId, limits::quota::Quota};
@@ -61,35 +61,62 @@ impl Users for AdminServices {
                 creator: Some(Creator::from(&actor.0)),
             };
             api.check_quota(Quota::Users, 1).await?;
-            api.store.checked_for_scope(&user.scope)?.users().create(&user).await?;
+            api.store
+                .checked_for_scope(&user.scope)?
+                .users()
+                .create(&user)
+                .await?;
             api.audit.set_scope(user.scope.clone());
             let expiry = describe_expiry(user.token.expires_s);
-            api.audit.record_new_value(format_args!("user {}, token {expiry}", user.id));
-            Ok(CreateUserResponse { user: Some(user_to_proto(&user, now_s())), token: secret })
+            api.audit
+                .record_new_value(format_args!("user {}, token {expiry}", user.id));
+            Ok(CreateUserResponse {
+                user: Some(user_to_proto(&user, now_s())),
+                token: secret,
+            })
         };
         let subject = |params: &CreateUserRequest| {
-            let scope = [&params.customer, &params.group].into_iter().find(|scope| !scope.is_empty());
+            let scope = [&params.customer, &params.group]
+                .into_iter()
+                .find(|scope| !scope.is_empty());
             let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
             format!("{scope}{} {}", params.name, params.role().json_name())
         };
-        self.run_audited_change(request, "users.create", apply, subject).await
+        self.run_audited_change(request, "users.create", apply, subject)
+            .await
     }
 
     async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
-        let mut users = self.scoped_api(&request)?.store.users().await.map_err(Problem::from)?;
+        let mut users = self
+            .scoped_api(&request)?
+            .store
+            .users()
+            .await
+            .map_err(Problem::from)?;
         users.retain(|user| user.label().contains(&request.get_ref().search));
         let params = request.get_ref();
         let total = pagination::count_u32(&users);
         let now_s = now_s();
-        let next = pagination::paginate(&mut users, params.page_size, &params.page_token, |user| {
-            pagination::scoped_name_sort_key(&user.scope, &user.name)
-        })?;
-        let users = users.iter().map(|user| user_to_proto(user, now_s)).collect();
-        Ok(Response::new(ListUsersResponse { users, next_page_token: next, total_size: total }))
+        let next =
+            pagination::paginate(&mut users, params.page_size, &params.page_token, |user| {
+                pagination::scoped_name_sort_key(&user.scope, &user.name)
+            })?;
+        let users = users
+            .iter()
+            .map(|user| user_to_proto(user, now_s))
+            .collect();
+        Ok(Response::new(ListUsersResponse {
+            users,
+            next_page_token: next,
+            total_size: total,
+        }))
     }
 
     async fn get(&self, request: Request<GetUserRequest>) -> RpcResult<User> {
-        let user = self.scoped_api(&request)?.find_user(&request.get_ref().user).await?;
+        let user = self
+            .scoped_api(&request)?
+            .find_user(&request.get_ref().user)
+            .await?;
         Ok(Response::new(user_to_proto(&user, now_s())))
     }
 
@@ -99,13 +126,20 @@ impl Users for AdminServices {
             let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
             let mut user = api.find_user(&params.user).await?;
             if user.sso_name.is_some() {
-                let message =
-                    format!("user `{}` signs in with SSO and has no API token to renew", user.label());
+                let message = format!(
+                    "user `{}` signs in with SSO and has no API token to renew",
+                    user.label()
+                );
                 return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
             }
-            api.audit.record_old_value(format_args!("token {}", describe_expiry(user.token.expires_s)));
-            let previous_ttl_s =
-                user.token.expires_s.map(|expires_s| expires_s.saturating_sub(user.token.created_s));
+            api.audit.record_old_value(format_args!(
+                "token {}",
+                describe_expiry(user.token.expires_s)
+            ));
+            let previous_ttl_s = user
+                .token
+                .expires_s
+                .map(|expires_s| expires_s.saturating_sub(user.token.created_s));
             let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
             let is_longer =
                 previous_ttl_s.is_some_and(|previous_s| lifetime_s == 0 || lifetime_s > previous_s);
@@ -121,29 +155,48 @@ impl Users for AdminServices {
             if actor.0.id != user.id {
                 user.creator = Some(Creator::from(&actor.0));
             }
-            api.store.checked_for_scope(&user.scope)?.users().update_token(&user).await?;
-            api.audit.record_new_value(format_args!("token {}", describe_expiry(user.token.expires_s)));
-            Ok(RenewUserResponse { user: Some(user_to_proto(&user, now_s())), token: secret })
+            api.store
+                .checked_for_scope(&user.scope)?
+                .users()
+                .update_token(&user)
+                .await?;
+            api.audit.record_new_value(format_args!(
+                "token {}",
+                describe_expiry(user.token.expires_s)
+            ));
+            Ok(RenewUserResponse {
+                user: Some(user_to_proto(&user, now_s())),
+                token: secret,
+            })
         };
-        self.run_audited_change(request, "users.renew", apply, |params| params.user.clone()).await
+        self.run_audited_change(request, "users.renew", apply, |params| params.user.clone())
+            .await
     }
 
     async fn delete(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
         let apply = |api: ScopedApi, _, params: DeleteUserRequest| async move {
             let id = match api.find_user(&params.user).await {
                 Ok(user) => {
-                    api.store.checked_for_scope(&user.scope)?.users().delete(user.id, now_s()).await?;
-                    api.audit.record_old_value(format_args!("user {}, {}", user.id, user.role));
+                    api.store
+                        .checked_for_scope(&user.scope)?
+                        .users()
+                        .delete(user.id, now_s())
+                        .await?;
+                    api.audit
+                        .record_old_value(format_args!("user {}, {}", user.id, user.role));
                     user.id
                 }
                 Err(problem) if params.revoke_tokens && problem.code == Code::NotFound => {
-                    find_deleted_creator(&api, &params.user).await?.ok_or(problem)?
+                    find_deleted_creator(&api, &params.user)
+                        .await?
+                        .ok_or(problem)?
                 }
                 Err(problem) => return Err(problem),
             };
             list_or_revoke_issued_credentials(&api, id, params.revoke_tokens).await
         };
-        self.run_audited_change(request, "users.delete", apply, |params| params.user.clone()).await
+        self.run_audited_change(request, "users.delete", apply, |params| params.user.clone())
+            .await
     }
 
     async fn whoami(&self, request: Request<WhoamiRequest>) -> RpcResult<WhoamiResponse> {
@@ -172,25 +225,39 @@ impl Users for AdminServices {
             return Ok(Response::new(SignOutResponse {}));
         }
         let apply = |api: ScopedApi, _, _| async move {
-            api.store.checked_for_scope(&user.scope)?.console_sessions().end(&hash).await?;
+            api.store
+                .checked_for_scope(&user.scope)?
+                .console_sessions()
+                .end(&hash)
+                .await?;
             Ok(SignOutResponse {})
         };
-        self.run_audited_change(request, "users.sign-out", apply, |_| String::new()).await
+        self.run_audited_change(request, "users.sign-out", apply, |_| String::new())
+            .await
     }
 }
 
 /// Returns the scope of a new user, which defaults to that of its creator.
-async fn resolve_new_user_scope(api: &ScopedApi, request: &CreateUserRequest) -> Result<Scope, Problem> {
+async fn resolve_new_user_scope(
+    api: &ScopedApi,
+    request: &CreateUserRequest,
+) -> Result<Scope, Problem> {
     match (request.customer.as_str(), request.group.as_str()) {
         ("", "") => Ok(api.store.scope().clone()),
         (customer, "") => Ok(Scope::Customer(api.find_customer(customer).await?.into())),
         ("", group) => Ok(Scope::from(&api.find_group(group).await?)),
-        _ => Err(Problem::invalid_field("group", "cannot be combined with `customer`")),
+        _ => Err(Problem::invalid_field(
+            "group",
+            "cannot be combined with `customer`",
+        )),
     }
 }
 
 fn bearer_token<T>(request: &Request<T>) -> &str {
-    let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
+    let header = request
+        .metadata()
+        .get("authorization")
+        .and_then(|value| value.to_str().ok());
     auth::parse_bearer_token(header).unwrap_or_default()
 }
 
@@ -198,12 +265,18 @@ fn bearer_token<T>(request: &Request<T>) -> &str {
 fn generate_token(lifetime_s: u64, now_s: u64) -> (String, UserToken) {
     let secret = bearer_secret::generate_secret();
     let expires_s = (lifetime_s > 0).then_some(now_s + lifetime_s);
-    let token = UserToken { hash: bearer_secret::hash_secret(&secret), created_s: now_s, expires_s };
+    let token = UserToken {
+        hash: bearer_secret::hash_secret(&secret),
+        created_s: now_s,
+        expires_s,
+    };
     (secret, token)
 }
 
 fn user_to_proto(user: &UserRecord, now_s: u64) -> User {
-    let previous = user.previous_token.filter(|previous| previous.expires_s > now_s);
+    let previous = user
+        .previous_token
+        .filter(|previous| previous.expires_s > now_s);
     let scope = user.scope.label().unwrap_or_default();
     let (customer, group) = match user.scope {
         Scope::Group(_) => (String::new(), scope),
@@ -222,7 +295,8 @@ fn user_to_proto(user: &UserRecord, now_s: u64) -> User {
         customer,
         group,
         expire_time: user.token.expires_s.and_then(time::from_seconds),
-        previous_token_expire_time: previous.and_then(|previous| time::from_seconds(previous.expires_s)),
+        previous_token_expire_time: previous
+            .and_then(|previous| time::from_seconds(previous.expires_s)),
         created_by: creator_name(user.creator.as_ref()),
     }
 }

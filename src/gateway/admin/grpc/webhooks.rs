@@ -9,10 +9,11 @@ use warren_alerting::{DeliveryError, lifecycle::SigningSecret};
 use warren_api::{
     time,
     v1::{
-        self, CreateWebhookRequest, DeleteWebhookRequest, DeleteWebhookResponse, Delivery, GetWebhookRequest,
-        ListDeliveriesRequest, ListDeliveriesResponse, ListWebhooksRequest, ListWebhooksResponse,
-        RetryDeliveryRequest, RotateWebhookRequest, TestWebhookRequest, TestWebhookResponse,
-        UpdateWebhookRequest, Webhook, WebhookSecret, webhooks_server::Webhooks,
+        self, CreateWebhookRequest, DeleteWebhookRequest, DeleteWebhookResponse, Delivery,
+        GetWebhookRequest, ListDeliveriesRequest, ListDeliveriesResponse, ListWebhooksRequest,
+        ListWebhooksResponse, RetryDeliveryRequest, RotateWebhookRequest, TestWebhookRequest,
+        TestWebhookResponse, UpdateWebhookRequest, Webhook, WebhookSecret,
+        webhooks_server::Webhooks,
     },
 };
 use warren_core::id::WebhookId;
@@ -20,8 +21,8 @@ use warren_gateway_config::config::notify::WebhookUrl;
 use warren_identity::SealError;
 use warren_net::sampled;
 use warren_store::{
-    Creator, CustomerRef, DeliveryRecord, DeliveryState, Destination, EventId, Scope, WebhookChange,
-    WebhookRecord,
+    Creator, CustomerRef, DeliveryRecord, DeliveryState, Destination, EventId, Scope,
+    WebhookChange, WebhookRecord,
     clock::{now_ms, now_s},
 };
 
@@ -45,7 +46,8 @@ const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
         let apply = |api: ScopedApi, actor: Actor, params: CreateWebhookRequest| async move {
-            let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope()) {
+            let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope())
+            {
                 ("", Scope::Customer(own)) => Some(own.clone()),
                 ("", _) => None,
                 (text, _) => Some(api.find_customer(text).await?.into()),
@@ -65,11 +67,21 @@ impl Webhooks for AdminServices {
                 previous_expires_s: 0,
                 creator: Some(Creator::from(&actor.0)),
             };
-            api.store.checked_for_scope(&webhook.scope())?.webhooks().create(&webhook).await?;
+            api.store
+                .checked_for_scope(&webhook.scope())?
+                .webhooks()
+                .create(&webhook)
+                .await?;
             api.audit.record_new_value(audit_summary(&api, &webhook));
-            Ok(WebhookSecret { webhook: Some(webhook_to_proto(&api, webhook, 0)), secret: secret.plaintext })
+            Ok(WebhookSecret {
+                webhook: Some(webhook_to_proto(&api, webhook, 0)),
+                secret: secret.plaintext,
+            })
         };
-        self.run_audited_change(request, "webhooks.create", apply, |params| origin(&params.url)).await
+        self.run_audited_change(request, "webhooks.create", apply, |params| {
+            origin(&params.url)
+        })
+        .await
     }
 
     async fn list(&self, request: Request<ListWebhooksRequest>) -> RpcResult<ListWebhooksResponse> {
@@ -81,12 +93,24 @@ impl Webhooks for AdminServices {
             webhooks.retain(|webhook| scope.contains(&webhook.scope()));
         }
         let total_size = pagination::count_u32(&webhooks);
-        let next_page_token =
-            pagination::paginate(&mut webhooks, params.page_size, &params.page_token, |webhook| {
-                format!("{},{}", webhook.scope().label().unwrap_or_default(), webhook.id)
-            })?;
+        let next_page_token = pagination::paginate(
+            &mut webhooks,
+            params.page_size,
+            &params.page_token,
+            |webhook| {
+                format!(
+                    "{},{}",
+                    webhook.scope().label().unwrap_or_default(),
+                    webhook.id
+                )
+            },
+        )?;
         let webhooks = describe_all(&api, webhooks).await?;
-        Ok(Response::new(ListWebhooksResponse { webhooks, next_page_token, total_size }))
+        Ok(Response::new(ListWebhooksResponse {
+            webhooks,
+            next_page_token,
+            total_size,
+        }))
     }
 
     async fn get(&self, request: Request<GetWebhookRequest>) -> RpcResult<Webhook> {
@@ -101,28 +125,48 @@ impl Webhooks for AdminServices {
             let event_types = Some(params.event_types).filter(|types| !types.is_empty());
             let change = WebhookChange {
                 creator: params.url.is_some().then(|| Creator::from(&actor.0)),
-                url: params.url.map(|url| encrypt_url(&api, old.id, &url)).transpose()?,
+                url: params
+                    .url
+                    .map(|url| encrypt_url(&api, old.id, &url))
+                    .transpose()?,
                 event_types: event_types.map(parse_event_types).transpose()?,
                 description: params.description.map(parse_description).transpose()?,
                 paused: params.paused,
             };
-            api.store.checked_for_scope(&old.scope())?.webhooks().update(old.id, &change, now_ms()).await?;
+            api.store
+                .checked_for_scope(&old.scope())?
+                .webhooks()
+                .update(old.id, &change, now_ms())
+                .await?;
             let new = api.find_webhook(&params.webhook).await?;
             api.audit.record_old_value(audit_summary(&api, &old));
             api.audit.record_new_value(audit_summary(&api, &new));
             describe(&api, new).await
         };
-        self.run_audited_change(request, "webhooks.update", apply, |params| params.webhook.clone()).await
+        self.run_audited_change(request, "webhooks.update", apply, |params| {
+            params.webhook.clone()
+        })
+        .await
     }
 
-    async fn delete(&self, request: Request<DeleteWebhookRequest>) -> RpcResult<DeleteWebhookResponse> {
+    async fn delete(
+        &self,
+        request: Request<DeleteWebhookRequest>,
+    ) -> RpcResult<DeleteWebhookResponse> {
         let apply = |api: ScopedApi, _, params: DeleteWebhookRequest| async move {
             let webhook = api.find_webhook(&params.webhook).await?;
-            api.store.checked_for_scope(&webhook.scope())?.webhooks().delete(webhook.id).await?;
+            api.store
+                .checked_for_scope(&webhook.scope())?
+                .webhooks()
+                .delete(webhook.id)
+                .await?;
             api.audit.record_old_value(audit_summary(&api, &webhook));
             Ok(DeleteWebhookResponse {})
         };
-        self.run_audited_change(request, "webhooks.delete", apply, |params| params.webhook.clone()).await
+        self.run_audited_change(request, "webhooks.delete", apply, |params| {
+            params.webhook.clone()
+        })
+        .await
     }
 
     async fn rotate(&self, request: Request<RotateWebhookRequest>) -> RpcResult<WebhookSecret> {
@@ -140,10 +184,19 @@ impl Webhooks for AdminServices {
             let expires_s = webhook.previous_expires_s;
             // Read first, so that no failure can hide the new secret from the user.
             let described = describe(&api, webhook).await?;
-            store.webhooks().rotate_secret(id, &secret.encrypted, expires_s).await?;
-            Ok(WebhookSecret { webhook: Some(described), secret: secret.plaintext })
+            store
+                .webhooks()
+                .rotate_secret(id, &secret.encrypted, expires_s)
+                .await?;
+            Ok(WebhookSecret {
+                webhook: Some(described),
+                secret: secret.plaintext,
+            })
         };
-        self.run_audited_change(request, "webhooks.rotate", apply, |params| params.webhook.clone()).await
+        self.run_audited_change(request, "webhooks.rotate", apply, |params| {
+            params.webhook.clone()
+        })
+        .await
     }
 
     async fn test(&self, request: Request<TestWebhookRequest>) -> RpcResult<TestWebhookResponse> {
@@ -159,7 +212,10 @@ impl Webhooks for AdminServices {
             })?;
             Ok(TestWebhookResponse {})
         };
-        self.run_audited_change(request, "webhooks.test", apply, |params| params.webhook.clone()).await
+        self.run_audited_change(request, "webhooks.test", apply, |params| {
+            params.webhook.clone()
+        })
+        .await
     }
 
     async fn list_deliveries(
@@ -178,11 +234,17 @@ impl Webhooks for AdminServices {
         let webhook = api.find_webhook(&params.webhook).await?;
         let store = api.store.checked_for_scope(&webhook.scope())?;
         let destination = Destination::Webhook(webhook.id);
-        let listed = store.deliveries().list(&destination, state, page.previous, page.fetch_limit()).await;
+        let listed = store
+            .deliveries()
+            .list(&destination, state, page.previous, page.fetch_limit())
+            .await;
         let mut deliveries = listed.map_err(Problem::from)?;
         let next_page_token = page.truncate(&mut deliveries, |delivery| &delivery.event);
         let deliveries = deliveries.into_iter().map(delivery_to_proto).collect();
-        Ok(Response::new(ListDeliveriesResponse { deliveries, next_page_token }))
+        Ok(Response::new(ListDeliveriesResponse {
+            deliveries,
+            next_page_token,
+        }))
     }
 
     async fn retry_delivery(&self, request: Request<RetryDeliveryRequest>) -> RpcResult<Delivery> {
@@ -193,18 +255,30 @@ impl Webhooks for AdminServices {
             let deliveries = api.store.checked_for_scope(&webhook.scope())?.deliveries();
             let destination = Destination::Webhook(webhook.id);
             deliveries.retry(&destination, event, now_ms()).await?;
-            deliveries.get(&destination, event).await?.map(delivery_to_proto).ok_or_else(unknown)
+            deliveries
+                .get(&destination, event)
+                .await?
+                .map(delivery_to_proto)
+                .ok_or_else(unknown)
         };
-        let subject = |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
-        self.run_audited_change(request, "webhooks.retry-delivery", apply, subject).await
+        let subject =
+            |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
+        self.run_audited_change(request, "webhooks.retry-delivery", apply, subject)
+            .await
     }
 }
 
 /// Validates a URL, and returns it as it is stored.
 fn encrypt_url(api: &ScopedApi, id: WebhookId, text: &str) -> Result<String, Problem> {
-    let url =
-        api.context.webhooks.normalize_url(text).map_err(|error| Problem::invalid_field("url", error))?;
-    api.context.webhooks.encrypt_url(id, &url).map_err(encryption_failed)
+    let url = api
+        .context
+        .webhooks
+        .normalize_url(text)
+        .map_err(|error| Problem::invalid_field("url", error))?;
+    api.context
+        .webhooks
+        .encrypt_url(id, &url)
+        .map_err(encryption_failed)
 }
 
 /// Returns an empty URL if the stored one is corrupt, so that the webhook can still be repaired or deleted.
@@ -217,7 +291,11 @@ fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> String {
 
 /// Returns an empty list for all types.
 fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
-    for (index, text) in types.iter().enumerate().filter(|(_, text)| *text != ALL_TYPES) {
+    for (index, text) in types
+        .iter()
+        .enumerate()
+        .filter(|(_, text)| *text != ALL_TYPES)
+    {
         check_event_type(&format!("event_types[{index}]"), text)?;
     }
     if types.iter().any(|text| text == ALL_TYPES) {
@@ -230,39 +308,70 @@ fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
 
 fn parse_description(text: String) -> Result<String, Problem> {
     if text.len() > MAX_DESCRIPTION_BYTES || text.contains(char::is_control) {
-        let message = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes, without control characters");
+        let message =
+            format!("must be at most {MAX_DESCRIPTION_BYTES} bytes, without control characters");
         return Err(Problem::invalid_field("description", message));
     }
     Ok(text)
 }
 
 fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Problem> {
-    api.context.webhooks.generate_secret(id).map_err(encryption_failed)
+    api.context
+        .webhooks
+        .generate_secret(id)
+        .map_err(encryption_failed)
 }
 
 fn encryption_failed(error: SealError) -> Problem {
-    error!(error = &error as &dyn Error, "failed to encrypt a webhook's URL or secret");
-    Problem::new(Code::Internal, "internal", "internal error; see the gateway log for details")
+    error!(
+        error = &error as &dyn Error,
+        "failed to encrypt a webhook's URL or secret"
+    );
+    Problem::new(
+        Code::Internal,
+        "internal",
+        "internal error; see the gateway log for details",
+    )
 }
 
 /// Returns a URL without its path and query, which may be secret.
 fn origin(url: &str) -> String {
-    url.parse::<WebhookUrl>().map(|url| url.origin()).unwrap_or_default()
+    url.parse::<WebhookUrl>()
+        .map(|url| url.origin())
+        .unwrap_or_default()
 }
 
 fn audit_summary(api: &ScopedApi, webhook: &WebhookRecord) -> String {
-    let types =
-        if webhook.event_types.is_empty() { "all events".to_owned() } else { webhook.event_types.join(" ") };
+    let types = if webhook.event_types.is_empty() {
+        "all events".to_owned()
+    } else {
+        webhook.event_types.join(" ")
+    };
     let paused = if webhook.paused { ", paused" } else { "" };
-    format!("webhook {} to {}, {types}{paused}", webhook.id, origin(&decrypt_url(api, webhook)))
+    format!(
+        "webhook {} to {}, {types}{paused}",
+        webhook.id,
+        origin(&decrypt_url(api, webhook))
+    )
 }
 
 async fn describe(api: &ScopedApi, webhook: WebhookRecord) -> Result<Webhook, Problem> {
-    Ok(describe_all(api, vec![webhook]).await?.pop().unwrap_or_default())
+    Ok(describe_all(api, vec![webhook])
+        .await?
+        .pop()
+        .unwrap_or_default())
 }
 
-async fn describe_all(api: &ScopedApi, webhooks: Vec<WebhookRecord>) -> Result<Vec<Webhook>, Problem> {
-    let pending = api.store.checked_for_scope(api.store.scope())?.deliveries().count_pending().await?;
+async fn describe_all(
+    api: &ScopedApi,
+    webhooks: Vec<WebhookRecord>,
+) -> Result<Vec<Webhook>, Problem> {
+    let pending = api
+        .store
+        .checked_for_scope(api.store.scope())?
+        .deliveries()
+        .count_pending()
+        .await?;
     let to_proto = |webhook: WebhookRecord| {
         let count = pending.get(&webhook.id).copied().unwrap_or_default();
         webhook_to_proto(api, webhook, count)
@@ -271,7 +380,8 @@ async fn describe_all(api: &ScopedApi, webhooks: Vec<WebhookRecord>) -> Result<V
 }
 
 fn webhook_to_proto(api: &ScopedApi, webhook: WebhookRecord, pending_deliveries: u32) -> Webhook {
-    let previous_expires_s = Some(webhook.previous_expires_s).filter(|expires_s| *expires_s > now_s());
+    let previous_expires_s =
+        Some(webhook.previous_expires_s).filter(|expires_s| *expires_s > now_s());
     Webhook {
         id: webhook.id.to_string(),
         customer: webhook.scope().label().unwrap_or_default(),

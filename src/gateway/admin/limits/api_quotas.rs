@@ -75,7 +75,10 @@ struct LeakyBucket {
 
 impl ApiQuotas {
     pub(crate) fn new(registry: Registry) -> Self {
-        Self { registry, usage: Arc::default() }
+        Self {
+            registry,
+            usage: Arc::default(),
+        }
     }
 
     /// Waits for the tenant's turn.
@@ -84,7 +87,11 @@ impl ApiQuotas {
     ///
     /// Fails if the tenant has sent too many requests, has too many in progress for too long, has used too much CPU
     /// time, or has written too much to the audit log.
-    pub(crate) async fn admit(&self, tenant: Tenant, spec: &MethodSpec) -> Result<ApiPermit, QuotaExceeded> {
+    pub(crate) async fn admit(
+        &self,
+        tenant: Tenant,
+        spec: &MethodSpec,
+    ) -> Result<ApiPermit, QuotaExceeded> {
         let result = self.wait_for_slot(tenant, spec).await;
         if result.is_err() {
             sleep(REFUSAL_DELAY).await;
@@ -95,17 +102,30 @@ impl ApiQuotas {
     /// Counts an audit entry that has been written.
     pub(crate) fn charge_audit_entry(&self, tenant: Tenant, bytes: usize) {
         let per_second = self.limit(tenant, Quota::AuditBytesPerDay) / DAY_S;
-        *self.usage.lock().entry(tenant).or_default().audit_bytes.drain(per_second, Instant::now()) +=
-            bytes as f64;
+        *self
+            .usage
+            .lock()
+            .entry(tenant)
+            .or_default()
+            .audit_bytes
+            .drain(per_second, Instant::now()) += bytes as f64;
     }
 
-    async fn wait_for_slot(&self, tenant: Tenant, spec: &MethodSpec) -> Result<ApiPermit, QuotaExceeded> {
+    async fn wait_for_slot(
+        &self,
+        tenant: Tenant,
+        spec: &MethodSpec,
+    ) -> Result<ApiPermit, QuotaExceeded> {
         let slots = self.count_request(tenant, spec, Instant::now())?;
         let Ok(Ok(slot)) = timeout(QUEUE_TIMEOUT, slots.acquire_owned()).await else {
             return Err(self.exceeded(tenant, Quota::ApiConcurrentRequests));
         };
-        let permit =
-            ApiPermit { quotas: self.clone(), tenant, removes_access: spec.removes_access, _slot: slot };
+        let permit = ApiPermit {
+            quotas: self.clone(),
+            tenant,
+            removes_access: spec.removes_access,
+            _slot: slot,
+        };
         // Checked after the wait, during which the earlier requests were charged.
         if !permit.charge_cpu(Duration::ZERO, Instant::now()) {
             return Err(self.exceeded(tenant, Quota::ApiCpuMsPerSecond));
@@ -122,7 +142,11 @@ impl ApiQuotas {
         let mut all = self.usage.lock();
         let usage = all.entry(tenant).or_default();
         let per_day = self.limit(tenant, Quota::AuditBytesPerDay);
-        let allowed = if spec.removes_access { per_day * f64::from(REMOVAL_FACTOR) } else { per_day };
+        let allowed = if spec.removes_access {
+            per_day * f64::from(REMOVAL_FACTOR)
+        } else {
+            per_day
+        };
         if spec.is_mutating && *usage.audit_bytes.drain(per_day / DAY_S, now) >= allowed {
             return Err(self.exceeded(tenant, Quota::AuditBytesPerDay));
         }
@@ -133,10 +157,19 @@ impl ApiQuotas {
             return Err(self.exceeded(tenant, Quota::ApiRequestsPerSecond));
         }
         *requests += 1.0;
-        let limit = self.registry.quotas().limit(tenant, Quota::ApiConcurrentRequests);
+        let limit = self
+            .registry
+            .quotas()
+            .limit(tenant, Quota::ApiConcurrentRequests);
         lane.slots.take_if(|(created_for, _)| *created_for != limit);
-        let permits = usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        Ok(lane.slots.get_or_insert_with(|| (limit, Arc::new(Semaphore::new(permits)))).1.clone())
+        let permits = usize::try_from(limit)
+            .unwrap_or(usize::MAX)
+            .min(Semaphore::MAX_PERMITS);
+        Ok(lane
+            .slots
+            .get_or_insert_with(|| (limit, Arc::new(Semaphore::new(permits))))
+            .1
+            .clone())
     }
 
     fn limit(&self, tenant: Tenant, quota: Quota) -> f64 {
@@ -144,7 +177,10 @@ impl ApiQuotas {
     }
 
     fn exceeded(&self, tenant: Tenant, quota: Quota) -> QuotaExceeded {
-        QuotaExceeded { quota, limit: self.registry.quotas().limit(tenant, quota) }
+        QuotaExceeded {
+            quota,
+            limit: self.registry.quotas().limit(tenant, quota),
+        }
     }
 }
 
@@ -161,26 +197,44 @@ impl ApiPermit {
 
     /// Waits until no other request of the tenant occupies a blocking thread.
     pub(crate) async fn wait_for_blocking_turn(&self) -> OwnedMutexGuard<()> {
-        self.with_lane(|lane| lane.blocking_turn.clone()).lock_owned().await
+        self.with_lane(|lane| lane.blocking_turn.clone())
+            .lock_owned()
+            .await
     }
 
     fn with_lane<T>(&self, action: impl FnOnce(&mut Lane) -> T) -> T {
-        action(self.quotas.usage.lock().entry(self.tenant).or_default().lane(self.removes_access))
+        action(
+            self.quotas
+                .usage
+                .lock()
+                .entry(self.tenant)
+                .or_default()
+                .lane(self.removes_access),
+        )
     }
 }
 
 impl TenantUsage {
     const fn lane(&mut self, removes_access: bool) -> &mut Lane {
-        if removes_access { &mut self.removals } else { &mut self.others }
+        if removes_access {
+            &mut self.removals
+        } else {
+            &mut self.others
+        }
     }
 }
 
 impl LeakyBucket {
     /// Returns the level at `now`.
     fn drain(&mut self, per_second: f64, now: Instant) -> &mut f64 {
-        let elapsed =
-            self.updated.replace(now).map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        self.level = elapsed.as_secs_f64().mul_add(-per_second, self.level).max(0.0);
+        let elapsed = self
+            .updated
+            .replace(now)
+            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        self.level = elapsed
+            .as_secs_f64()
+            .mul_add(-per_second, self.level)
+            .max(0.0);
         &mut self.level
     }
 }
@@ -201,22 +255,39 @@ mod tests {
         let quotas = ApiQuotas::new(Registry::default());
         let start = Instant::now();
         let spec = find_spec("Groups/List").unwrap();
-        let admitted =
-            |tenant, now| (0..5_000).filter(|_| quotas.count_request(tenant, spec, now).is_ok()).count();
+        let admitted = |tenant, now| {
+            (0..5_000)
+                .filter(|_| quotas.count_request(tenant, spec, now).is_ok())
+                .count()
+        };
         assert_eq!(admitted(customer(1), start), 1_000);
         assert_eq!(admitted(customer(2), start), 1_000);
         assert_eq!(admitted(customer(1), start + Duration::from_secs(1)), 100);
-        assert!(quotas.count_request(customer(1), find_spec("Users/Delete").unwrap(), start).is_ok());
+        assert!(
+            quotas
+                .count_request(customer(1), find_spec("Users/Delete").unwrap(), start)
+                .is_ok()
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_requests_wait_only_for_their_own_tenant() {
         let quotas = ApiQuotas::new(Registry::default());
         let admit = |tenant| quotas.admit(tenant, find_spec("Groups/List").unwrap());
-        let mut held = futures_util::future::try_join_all((0..8).map(|_| admit(customer(1)))).await.unwrap();
-        assert_eq!(admit(customer(1)).await.unwrap_err().quota, Quota::ApiConcurrentRequests);
+        let mut held = futures_util::future::try_join_all((0..8).map(|_| admit(customer(1))))
+            .await
+            .unwrap();
+        assert_eq!(
+            admit(customer(1)).await.unwrap_err().quota,
+            Quota::ApiConcurrentRequests
+        );
         assert!(admit(customer(2)).await.is_ok());
-        assert!(quotas.admit(customer(1), find_spec("Users/Delete").unwrap()).await.is_ok());
+        assert!(
+            quotas
+                .admit(customer(1), find_spec("Users/Delete").unwrap())
+                .await
+                .is_ok()
+        );
         held.pop();
         assert!(admit(customer(1)).await.is_ok());
     }
@@ -229,7 +300,10 @@ mod tests {
         let start = Instant::now();
         assert!(permit.charge_cpu(Duration::from_secs(2), start));
         assert!(!permit.charge_cpu(Duration::from_secs(101), start));
-        assert_eq!(admit(customer(1), "Groups/List").await.unwrap_err().quota, Quota::ApiCpuMsPerSecond);
+        assert_eq!(
+            admit(customer(1), "Groups/List").await.unwrap_err().quota,
+            Quota::ApiCpuMsPerSecond
+        );
         assert!(admit(customer(1), "Users/Delete").await.is_ok());
         assert!(admit(customer(2), "Groups/List").await.is_ok());
         assert!(permit.charge_cpu(Duration::ZERO, start + Duration::from_secs(2_100)));
@@ -240,7 +314,10 @@ mod tests {
         let quotas = ApiQuotas::new(Registry::default());
         quotas.charge_audit_entry(customer(1), 100 << 20);
         let admit = |method| quotas.admit(customer(1), find_spec(method).unwrap());
-        assert_eq!(admit("Config/Set").await.unwrap_err().quota, Quota::AuditBytesPerDay);
+        assert_eq!(
+            admit("Config/Set").await.unwrap_err().quota,
+            Quota::AuditBytesPerDay
+        );
         for method in [
             "Config/Get",
             "Tokens/Rotate",
@@ -252,7 +329,10 @@ mod tests {
             assert!(admit(method).await.is_ok(), "{method}");
         }
         quotas.charge_audit_entry(customer(1), 100 << 20);
-        assert_eq!(admit("Locks/Create").await.unwrap_err().quota, Quota::AuditBytesPerDay);
+        assert_eq!(
+            admit("Locks/Create").await.unwrap_err().quota,
+            Quota::AuditBytesPerDay
+        );
         assert!(admit("Config/Get").await.is_ok());
     }
 }

@@ -31,8 +31,10 @@ struct Executor(Option<Runtime>, Handle);
 impl ApiThreads {
     /// Starts the threads.
     pub fn start() -> io::Result<Self> {
-        let runtime =
-            Builder::new_multi_thread().worker_threads(THREADS).thread_name("warren-api").build()?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(THREADS)
+            .thread_name("warren-api")
+            .build()?;
         let handle = runtime.handle().clone();
         Ok(Self(Arc::new(Executor(Some(runtime), handle))))
     }
@@ -77,8 +79,16 @@ impl Drop for Executor {
 }
 
 /// Middleware that starts a request on the API's threads, with an account of its own.
-pub(crate) async fn middleware(State(threads): State<ApiThreads>, request: Request, next: Next) -> Response {
-    resume_panic(threads.run(RequestAccount::default(), next.run(request)).await)
+pub(crate) async fn middleware(
+    State(threads): State<ApiThreads>,
+    request: Request,
+    next: Next,
+) -> Response {
+    resume_panic(
+        threads
+            .run(RequestAccount::default(), next.run(request))
+            .await,
+    )
 }
 
 /// A task that is being awaited has not been canceled, and its threads are alive, so it can only have failed by a panic.
@@ -101,6 +111,9 @@ mod tests {
             tokio::spawn(async move { sender.send(std::thread::current().id()) });
             receiver.recv().unwrap()
         };
-        assert_eq!(ApiThreads::start().unwrap().spawn(work).await.unwrap(), gateway_thread);
+        assert_eq!(
+            ApiThreads::start().unwrap().spawn(work).await.unwrap(),
+            gateway_thread
+        );
     }
 }

@@ -29,7 +29,10 @@ pub(crate) struct DocumentWorkers {
 
 impl DocumentWorkers {
     pub(crate) fn new() -> Self {
-        Self { workers: Arc::new(Semaphore::new(WORKERS)), queues: Arc::default() }
+        Self {
+            workers: Arc::new(Semaphore::new(WORKERS)),
+            queues: Arc::default(),
+        }
     }
 
     /// Runs `work` for a user with this `scope` on a blocking thread.
@@ -42,19 +45,37 @@ impl DocumentWorkers {
         scope: &Scope,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let queue = self.queues.lock().get_or_insert(scope.tenant(), AsyncMutex::default());
-        let acquire = async { (queue.lock_owned().await, self.workers.clone().acquire_owned().await) };
+        let queue = self
+            .queues
+            .lock()
+            .get_or_insert(scope.tenant(), AsyncMutex::default());
+        let acquire = async {
+            (
+                queue.lock_owned().await,
+                self.workers.clone().acquire_owned().await,
+            )
+        };
         let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
-            sampled!(warn, scope = scope.label(), "config document timed out waiting for a worker");
+            sampled!(
+                warn,
+                scope = scope.label(),
+                "config document timed out waiting for a worker"
+            );
             let message = "too many config documents are being processed; try again";
-            return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+            return Err(Problem::new(
+                Code::ResourceExhausted,
+                "rate_limited",
+                message,
+            ));
         };
         // The thread keeps the permits, because it continues if the client disconnects.
         let result = run_blocking(move || {
             let _permits = permits;
             work()
         });
-        result.await.map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
+        result
+            .await
+            .map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
     }
 }
 
@@ -68,7 +89,10 @@ mod tests {
     use warren_core::id::CustomerId;
 
     fn customer(number: u64) -> Scope {
-        Scope::Customer(CustomerRef { id: CustomerId::from_random(number), name: "acme".parse().unwrap() })
+        Scope::Customer(CustomerRef {
+            id: CustomerId::from_random(number),
+            name: "acme".parse().unwrap(),
+        })
     }
 
     /// The runtime has one thread, so this also shows that the work does not run on it.

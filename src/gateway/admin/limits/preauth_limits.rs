@@ -64,7 +64,10 @@ impl ApiState {
             documents: DocumentWorkers::new(),
             quotas: ApiQuotas::new(context.registry.clone()),
             audit_limits: Arc::new(Mutex::new(limits)),
-            sign_ins: Arc::new(Mutex::new(RateLimit::new(Duration::from_secs(60), SIGN_IN_BURST))),
+            sign_ins: Arc::new(Mutex::new(RateLimit::new(
+                Duration::from_secs(60),
+                SIGN_IN_BURST,
+            ))),
             context,
         }
     }
@@ -76,7 +79,10 @@ impl ApiState {
 
     /// Counts a failed request, and returns whether it is within the limit for audit entries.
     pub(crate) fn should_audit_failure(&self, user: UserId, from: IpAddr) -> bool {
-        self.audit_limits.lock().user_failures.admit((user, client_source_address(from)), Instant::now())
+        self.audit_limits
+            .lock()
+            .user_failures
+            .admit((user, client_source_address(from)), Instant::now())
     }
 
     /// Counts a failed sign-in. Returns `None` if the rate limit suppresses its audit entry, and otherwise
@@ -84,7 +90,9 @@ impl ApiState {
     pub(crate) fn rate_limit_sign_in_audit(&self, from: IpAddr) -> Option<u64> {
         let mut limits = self.audit_limits.lock();
         let now = Instant::now();
-        let suppressed = limits.sign_in_failures.sample(client_source_address(from), now)?;
+        let suppressed = limits
+            .sign_in_failures
+            .sample(client_source_address(from), now)?;
         Some(suppressed + limits.all_sign_in_failures.sample((), now)?)
     }
 }

@@ -21,7 +21,9 @@ use prost::Message;
 use tokio::time::timeout;
 
 use tracing::debug;
-use warren_api::v1::{Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse, UnreachableGateway};
+use warren_api::v1::{
+    Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse, UnreachableGateway,
+};
 use warren_core::id::{GatewayId, GroupId};
 use warren_proxy::peering::PeerGateway;
 use warren_store::GatewayRecord;
@@ -52,7 +54,10 @@ pub(crate) struct PeerFailure {
 
 impl PeerFailure {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { reason: None, message: message.into() }
+        Self {
+            reason: None,
+            message: message.into(),
+        }
     }
 
     fn not_connected() -> Self {
@@ -125,7 +130,9 @@ impl ScopedApi {
         mut remote_groups: BTreeSet<String>,
         list: &mut L,
     ) {
-        let Some(fanout) = fanout.filter(|_| !remote_groups.is_empty()) else { return };
+        let Some(fanout) = fanout.filter(|_| !remote_groups.is_empty()) else {
+            return;
+        };
         let peers = self.context.peers.available();
         self.query_peers(&fanout, request, peers, |_, response| {
             merge_remote_groups(list, response, &mut remote_groups)
@@ -144,9 +151,13 @@ impl ScopedApi {
         let mut failures = PeerFailures::new();
         if fanout.includes_peers {
             let records = self.store.gateways().await?.into_iter();
-            let alive = records.filter(GatewayRecord::is_alive).map(|record| record.id);
+            let alive = records
+                .filter(GatewayRecord::is_alive)
+                .map(|record| record.id);
             failures.extend(
-                alive.filter(|id| *id != self.context.gateway).map(|id| (id, PeerFailure::not_connected())),
+                alive
+                    .filter(|id| *id != self.context.gateway)
+                    .map(|id| (id, PeerFailure::not_connected())),
             );
         }
         let peers = self.list_recipients(fanout);
@@ -172,8 +183,12 @@ impl ScopedApi {
     }
 
     fn list_recipients(&self, fanout: &FanoutContext) -> Vec<PeerGateway> {
-        let peers = fanout.includes_peers.then(|| self.context.peers.reachable());
-        let predecessors = fanout.includes_predecessors.then(|| self.context.peers.predecessors());
+        let peers = fanout
+            .includes_peers
+            .then(|| self.context.peers.reachable());
+        let predecessors = fanout
+            .includes_predecessors
+            .then(|| self.context.peers.predecessors());
         peers.into_iter().chain(predecessors).flatten().collect()
     }
 
@@ -184,8 +199,12 @@ impl ScopedApi {
         peers: Vec<PeerGateway>,
         mut on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
-        let Ok(_permit) = timeout(FANOUT_TIMEOUT, self.context.peers.acquire_fanout_permit()).await else {
-            return peers.into_iter().map(|peer| (peer.gateway, PeerFailure::busy())).collect();
+        let Ok(_permit) = timeout(FANOUT_TIMEOUT, self.context.peers.acquire_fanout_permit()).await
+        else {
+            return peers
+                .into_iter()
+                .map(|peer| (peer.gateway, PeerFailure::busy()))
+                .collect();
         };
         let body = encode_frame(request);
         let body = &body;
@@ -194,13 +213,17 @@ impl ScopedApi {
             // A predecessor exits when it has no more sessions, so nothing is missing without its response.
             let has_exited = response.is_err()
                 && peer.gateway == self.context.gateway
-                && timeout(PREDECESSOR_EXIT_TIMEOUT, peer.tunnel.closed()).await.is_ok();
+                && timeout(PREDECESSOR_EXIT_TIMEOUT, peer.tunnel.closed())
+                    .await
+                    .is_ok();
             (!has_exited).then_some((peer.gateway, response))
         };
         let mut responses: FuturesUnordered<_> = peers.into_iter().map(fetch).collect();
         let mut failures = PeerFailures::new();
         while let Some(fetched) = responses.next().await {
-            let Some((gateway, response)) = fetched else { continue };
+            let Some((gateway, response)) = fetched else {
+                continue;
+            };
             match response {
                 Ok(response) => on_response(gateway, response),
                 Err(failure) => {
@@ -220,12 +243,21 @@ impl ScopedApi {
 
 /// Merges a peer gateway's list into `list`, keeping the order. If the peer has a tunnel to a group in
 /// `remote_groups`, its entries for that group replace the local ones, and the group is removed from the set.
-fn merge_remote_groups<L: MergeableList>(list: &mut L, mut peer: L, remote_groups: &mut BTreeSet<String>) {
+fn merge_remote_groups<L: MergeableList>(
+    list: &mut L,
+    mut peer: L,
+    remote_groups: &mut BTreeSet<String>,
+) {
     let mut remote = BTreeMap::<String, Vec<L::Item>>::new();
     for entry in std::mem::take(peer.entries()) {
-        remote.entry(L::group(&entry).to_owned()).or_default().push(entry);
+        remote
+            .entry(L::group(&entry).to_owned())
+            .or_default()
+            .push(entry);
     }
-    remote.retain(|group, entries| remote_groups.contains(group) && entries.iter().any(L::is_connected));
+    remote.retain(|group, entries| {
+        remote_groups.contains(group) && entries.iter().any(L::is_connected)
+    });
     remote_groups.retain(|group| !remote.contains_key(group));
     let replaced: BTreeSet<_> = remote.keys().cloned().collect();
     for entry in std::mem::take(list.entries()) {
@@ -246,17 +278,32 @@ async fn fetch_from_peer<A: Message + Default>(
         let response = forward::send_to_peer(&peer.tunnel, head, body).await;
         decode_response(response.map_err(|error| PeerFailure::new(error.to_string()))?).await
     };
-    let timed_out = |_| Err(PeerFailure::new(format!("no response within {}s", FANOUT_TIMEOUT.as_secs())));
-    timeout(FANOUT_TIMEOUT, response).await.unwrap_or_else(timed_out)
+    let timed_out = |_| {
+        Err(PeerFailure::new(format!(
+            "no response within {}s",
+            FANOUT_TIMEOUT.as_secs()
+        )))
+    };
+    timeout(FANOUT_TIMEOUT, response)
+        .await
+        .unwrap_or_else(timed_out)
 }
 
 async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {
     let reason = forward::reason_code(&response).map(str::to_owned);
     let invalid = |error: &dyn std::error::Error| PeerFailure::new(error.to_string());
-    let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await.map_err(|error| invalid(&error))?;
+    let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES)
+        .await
+        .map_err(|error| invalid(&error))?;
     let Some(message) = body.get(FRAME_HEADER_BYTES..) else {
-        let cause = format!("request rejected ({})", reason.as_deref().unwrap_or("no reason given"));
-        return Err(PeerFailure { reason, message: cause });
+        let cause = format!(
+            "request rejected ({})",
+            reason.as_deref().unwrap_or("no reason given")
+        );
+        return Err(PeerFailure {
+            reason,
+            message: cause,
+        });
     };
     A::decode(message).map_err(|error| invalid(&error))
 }
@@ -266,7 +313,12 @@ mod tests {
     use super::*;
 
     fn agent(group: &str, name: &str, tunnels: u32) -> Agent {
-        Agent { group: group.into(), name: name.into(), tunnels, ..Agent::default() }
+        Agent {
+            group: group.into(),
+            name: name.into(),
+            tunnels,
+            ..Agent::default()
+        }
     }
 
     #[test]
@@ -291,8 +343,12 @@ mod tests {
         };
         let mut remote_groups = BTreeSet::from(["b".to_owned(), "c".to_owned()]);
         merge_remote_groups(&mut list, peer, &mut remote_groups);
-        let expected =
-            [agent("a", "here", 1), agent("b", "one", 2), agent("b", "new", 0), agent("c", "no", 0)];
+        let expected = [
+            agent("a", "here", 1),
+            agent("b", "one", 2),
+            agent("b", "new", 0),
+            agent("c", "no", 0),
+        ];
         assert_eq!(list.agents, expected);
         assert_eq!(remote_groups, BTreeSet::from(["c".to_owned()]));
     }

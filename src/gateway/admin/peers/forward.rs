@@ -103,16 +103,23 @@ pub(crate) async fn forward_middleware(
     let Some(spec) = method_table::find_spec(auth::method_name(request.uri())) else {
         return next.run(request).await;
     };
-    let includes_peers = (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone();
+    let includes_peers =
+        (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone();
     let includes_predecessors =
         (spec.concerns_sessions || spec.counts_sessions) && !peers.predecessors().is_empty();
     if includes_peers || includes_predecessors {
         let (mut head, body) = request.into_parts();
-        let fanout = FanoutContext { head: head.clone(), includes_peers, includes_predecessors };
+        let fanout = FanoutContext {
+            head: head.clone(),
+            includes_peers,
+            includes_predecessors,
+        };
         head.extensions.insert(fanout);
         request = Request::from_parts(head, body);
     }
-    let Some(target) = spec.target else { return next.run(request).await };
+    let Some(target) = spec.target else {
+        return next.run(request).await;
+    };
     if peers.is_standalone() && !is_forwarded {
         return next.run(request).await;
     }
@@ -128,7 +135,9 @@ pub(crate) async fn forward_middleware(
     };
     let registry = &state.context.registry;
     let is_local = match agent {
-        Some(agent) if target == RoutingTarget::ConnectedAgent => registry.is_agent_connected(group, agent),
+        Some(agent) if target == RoutingTarget::ConnectedAgent => {
+            registry.is_agent_connected(group, agent)
+        }
         _ => registry.can_serve_locally(group),
     };
     if is_local {
@@ -137,7 +146,10 @@ pub(crate) async fn forward_middleware(
     if is_forwarded {
         return auth::error_response(no_agent_error());
     }
-    for PeerGateway { gateway, tunnel, .. } in peers.candidates_for(group) {
+    for PeerGateway {
+        gateway, tunnel, ..
+    } in peers.candidates_for(group)
+    {
         match send_to_peer(&tunnel, &head, body.clone()).await {
             Ok(response) if reason_code(&response) == Some(NO_AGENT_AVAILABLE) => {}
             Ok(response) => {
@@ -175,12 +187,18 @@ async fn resolve_target(
             if name.is_empty() {
                 None
             } else {
-                api.find_group(&name).await.ok().map(|group| (group.id, None))
+                api.find_group(&name)
+                    .await
+                    .ok()
+                    .map(|group| (group.id, None))
             }
         }
         RoutingTarget::Agent | RoutingTarget::ConnectedAgent => {
             let name = GetAgentRequest::decode(message).ok()?.agent;
-            api.find_agent(&name).await.ok().map(|agent| (agent.group, Some(agent.id)))
+            api.find_agent(&name)
+                .await
+                .ok()
+                .map(|agent| (agent.group, Some(agent.id)))
         }
     }
 }
@@ -197,30 +215,52 @@ pub(crate) async fn send_to_peer(
 ) -> Result<Response, ForwardError> {
     let not_sent = |error: &dyn std::error::Error| ForwardError::NotSent(error.to_string());
     let client = head.extensions.get::<ClientInfo>();
-    let from = client.map(|client| client.address.to_string()).unwrap_or_default();
+    let from = client
+        .map(|client| client.address.to_string())
+        .unwrap_or_default();
     let connect = async {
-        let request = OpenRequest { caller: from, ..OpenRequest::control() };
-        let session = tunnel.open(request).await.map_err(|error| not_sent(&error))?;
+        let request = OpenRequest {
+            caller: from,
+            ..OpenRequest::control()
+        };
+        let session = tunnel
+            .open(request)
+            .await
+            .map_err(|error| not_sent(&error))?;
         let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await;
         handshake.map_err(|error| not_sent(&error))
     };
-    let timed_out =
-        |_| ForwardError::NotSent(format!("connection timed out after {}s", CONNECT_TIMEOUT.as_secs()));
-    let (mut sender, connection) = timeout(CONNECT_TIMEOUT, connect).await.map_err(timed_out)??;
+    let timed_out = |_| {
+        ForwardError::NotSent(format!(
+            "connection timed out after {}s",
+            CONNECT_TIMEOUT.as_secs()
+        ))
+    };
+    let (mut sender, connection) = timeout(CONNECT_TIMEOUT, connect)
+        .await
+        .map_err(timed_out)??;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let no_response = |error: &dyn std::error::Error| ForwardError::NoResponse(error.to_string());
     let response = async {
         let request = build_forwarded_request(head, body);
-        let response = sender.send_request(request).await.map_err(|error| no_response(&error))?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| no_response(&error))?;
         let (head, body) = response.into_parts();
-        let body =
-            Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| no_response(&*error))?;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await
+            .map_err(|error| no_response(&*error))?;
         Ok::<_, ForwardError>(Response::from_parts(head, Body::new(body)))
     };
     let response = timeout(RESPONSE_TIMEOUT, response).await;
     drop(connection);
     response.map_err(|_| {
-        ForwardError::NoResponse(format!("no response within {}s", RESPONSE_TIMEOUT.as_secs()))
+        ForwardError::NoResponse(format!(
+            "no response within {}s",
+            RESPONSE_TIMEOUT.as_secs()
+        ))
     })?
 }
 
@@ -229,7 +269,9 @@ fn build_forwarded_request(head: &Parts, body: Bytes) -> hyper::Request<Full<Byt
     let mut request = hyper::Request::new(Full::new(body));
     *request.method_mut() = head.method.clone();
     *request.headers_mut() = head.headers.clone();
-    request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
+    request
+        .headers_mut()
+        .insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     let mut uri = uri::Parts::default();
     uri.scheme = Some(Scheme::HTTP);
     uri.authority = Some(Authority::from_static("gateway.warren.internal"));
@@ -252,7 +294,10 @@ fn lost_response_error(gateway: GatewayId, cause: &str) -> Problem {
     let message = format!(
         "the request failed after it was forwarded to gateway {gateway} ({cause}); the change may still be applied"
     );
-    Problem { maybe_applied: true, ..Problem::new(Code::Unavailable, "unreachable", message) }
+    Problem {
+        maybe_applied: true,
+        ..Problem::new(Code::Unavailable, "unreachable", message)
+    }
 }
 
 #[cfg(test)]
@@ -263,12 +308,37 @@ mod tests {
 
     #[test]
     fn routing_target_is_first_field_of_request() {
-        let set =
-            SetConfigRequest { group: "site".into(), document: "resources: {}".into(), ..Default::default() };
-        assert_eq!(GetGroupStatusRequest::decode(&*set.encode_to_vec()).unwrap().group, "site");
-        let update = UpdateResourceRequest { group: "site".into(), name: "db".into(), ..Default::default() };
-        assert_eq!(GetGroupStatusRequest::decode(&*update.encode_to_vec()).unwrap().group, "site");
-        let revoke = RevokeAgentRequest { agent: "a1".into(), force: true };
-        assert_eq!(GetAgentRequest::decode(&*revoke.encode_to_vec()).unwrap().agent, "a1");
+        let set = SetConfigRequest {
+            group: "site".into(),
+            document: "resources: {}".into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            GetGroupStatusRequest::decode(&*set.encode_to_vec())
+                .unwrap()
+                .group,
+            "site"
+        );
+        let update = UpdateResourceRequest {
+            group: "site".into(),
+            name: "db".into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            GetGroupStatusRequest::decode(&*update.encode_to_vec())
+                .unwrap()
+                .group,
+            "site"
+        );
+        let revoke = RevokeAgentRequest {
+            agent: "a1".into(),
+            force: true,
+        };
+        assert_eq!(
+            GetAgentRequest::decode(&*revoke.encode_to_vec())
+                .unwrap()
+                .agent,
+            "a1"
+        );
     }
 }

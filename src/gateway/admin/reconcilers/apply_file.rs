@@ -45,16 +45,26 @@ enum ApplyFileError {
 
 /// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file is configured.
 pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
-    let (Some(path), prune) = (context.config.apply.file.clone(), context.config.apply.prune) else { return };
+    let (Some(path), prune) = (
+        context.config.apply.file.clone(),
+        context.config.apply.prune,
+    ) else {
+        return;
+    };
     let state = ApiState::new(context);
     let mut first_attempt = Some(first_attempt);
-    let mut latest = ApplyRequest { prune, ..ApplyRequest::default() };
+    let mut latest = ApplyRequest {
+        prune,
+        ..ApplyRequest::default()
+    };
     let mut backoff = Backoff::SLOW;
     let mut retry_at = Some(Instant::now());
     let mut last_error = None;
     loop {
         let result = match read_request(path.clone(), latest.clone()).await {
-            Ok(request) if request == latest && retry_at.is_none_or(|at| Instant::now() < at) => None,
+            Ok(request) if request == latest && retry_at.is_none_or(|at| Instant::now() < at) => {
+                None
+            }
             Ok(request) => {
                 if request != latest {
                     backoff = Backoff::SLOW;
@@ -67,7 +77,10 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
                 set_setup_file_applied(&latest.document, Some(result.is_ok()));
                 Some(result)
             }
-            Err(cause) => Some(Err(ApplyFileError::Read { path: path.clone(), cause })),
+            Err(cause) => Some(Err(ApplyFileError::Read {
+                path: path.clone(),
+                cause,
+            })),
         };
         let conditions = state.context.registry.health().gateway_conditions();
         match result {
@@ -100,16 +113,29 @@ async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<Apply
     let read = move || {
         let document = text_file::read(&path)?;
         let sources = match document == previous.document {
-            true => previous.values.into_iter().map(|value| value.source).collect(),
+            true => previous
+                .values
+                .into_iter()
+                .map(|value| value.source)
+                .collect(),
             false => list_external_sources(&document),
         };
         let values = read_external_values(&sources, path.parent().unwrap_or(&path));
-        Ok(ApplyRequest { document, values, dry_run: false, prune: previous.prune })
+        Ok(ApplyRequest {
+            document,
+            values,
+            dry_run: false,
+            prune: previous.prune,
+        })
     };
     spawn_blocking(read).await?
 }
 
-async fn apply_request(state: &ApiState, path: &Path, request: &ApplyRequest) -> Result<(), ApplyFileError> {
+async fn apply_request(
+    state: &ApiState,
+    path: &Path,
+    request: &ApplyRequest,
+) -> Result<(), ApplyFileError> {
     let file = path.display().to_string();
     let response = Box::pin(apply::run(state, &Actor::gateway(), &file, request)).await?;
     for change in &response.changes {

@@ -17,20 +17,42 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Runs until it is dropped. Returns at once if no ConfigMap is configured.
 pub async fn run(context: AdminContext) {
     let kubernetes = &context.config.kubernetes;
-    let (Some(api), Some(name)) = (kubernetes.api(), &kubernetes.ca_config_map) else { return };
+    let (Some(api), Some(name)) = (kubernetes.api(), &kubernetes.ca_config_map) else {
+        return;
+    };
     loop {
         let bundle = context.ca.current().bundle_pem();
-        let error = publish(&api, name, &bundle).await.err().map(|error| error_chain(&error));
-        context.registry.health().gateway_conditions().set(ConditionKind::CaUnpublished, error.as_deref());
-        sleep(if error.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+        let error = publish(&api, name, &bundle)
+            .await
+            .err()
+            .map(|error| error_chain(&error));
+        context
+            .registry
+            .health()
+            .gateway_conditions()
+            .set(ConditionKind::CaUnpublished, error.as_deref());
+        sleep(if error.is_some() {
+            RETRY_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        })
+        .await;
     }
 }
 
-async fn publish(api: &KubernetesApi, name: &ConfigMapName, bundle: &str) -> Result<(), KubernetesError> {
+async fn publish(
+    api: &KubernetesApi,
+    name: &ConfigMapName,
+    bundle: &str,
+) -> Result<(), KubernetesError> {
     let path = name.api_path();
     let current: Value = serde_json::from_slice(&api.get(&path).await?).unwrap_or_default();
     if current["data"][CA_CONFIG_MAP_KEY] != bundle {
-        api.merge_patch(&path, json!({"data": {CA_CONFIG_MAP_KEY: bundle}}).to_string()).await?;
+        api.merge_patch(
+            &path,
+            json!({"data": {CA_CONFIG_MAP_KEY: bundle}}).to_string(),
+        )
+        .await?;
         info!(config_map = %name, "CA certificate published");
     }
     Ok(())

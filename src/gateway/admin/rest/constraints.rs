@@ -56,7 +56,9 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         }),
         ("Webhooks", "url") => json!({ "format": "webhook-url" }),
         ("Webhooks", "description") => json!({ "maxLength": webhooks::MAX_DESCRIPTION_BYTES }),
-        ("Webhooks", "event_types") => json!({ "items": { "type": "string", "format": "event-type" } }),
+        ("Webhooks", "event_types") => {
+            json!({ "items": { "type": "string", "format": "event-type" } })
+        }
         ("LifecycleEvents", "type") => json!({ "format": "event-type" }),
         ("LifecycleEvents", "after") => json!({ "pattern": "^(evt_[0-9a-f]{32})?$" }),
         ("Sessions", "resource") => json!({ "pattern": OPTIONAL_NAME_PATTERN }),

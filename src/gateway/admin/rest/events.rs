@@ -57,7 +57,9 @@ const MAX_EVENT_BYTES: usize = 1 << 20;
 /// router.
 pub(super) fn route(state: ApiState, operations: Router) -> MethodRouter {
     let limiter = Arc::new(StreamLimiter::default());
-    get(async move |request: Request| open_stream(&state, operations.clone(), &limiter, request).await)
+    get(async move |request: Request| {
+        open_stream(&state, operations.clone(), &limiter, request).await
+    })
 }
 
 async fn open_stream(
@@ -75,7 +77,13 @@ async fn open_stream(
     let (events, mut receiver) = mpsc::channel(1);
     let token = head.headers.remove(AUTHORIZATION);
     let client = head.extensions.remove();
-    let poller = StreamPoller { operations, token, client, permit: permit.clone(), events };
+    let poller = StreamPoller {
+        operations,
+        token,
+        client,
+        permit: permit.clone(),
+        events,
+    };
     if let Some(cursor) = &mut cursor {
         poller.start_lifecycle_watch(cursor).await?;
     }
@@ -87,7 +95,9 @@ async fn open_stream(
                 poller.stream_watch_changes(
                     name,
                     uri,
-                    cursor.clone().filter(|_| lifecycle_cursor::is_lifecycle_watch(uri)),
+                    cursor
+                        .clone()
+                        .filter(|_| lifecycle_cursor::is_lifecycle_watch(uri)),
                 )
             })
             .collect();
@@ -104,12 +114,18 @@ async fn open_stream(
     });
     let events = Sse::new(receiver.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
     // Without this header, nginx would buffer the events.
-    Ok(([("x-accel-buffering", "no"), ("cache-control", "no-store")], events).into_response())
+    Ok((
+        [("x-accel-buffering", "no"), ("cache-control", "no-store")],
+        events,
+    )
+        .into_response())
 }
 
 /// Returns the text of each `watch` query parameter, with the API URI that it names.
 fn parse_watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
-    if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH_PARAM) {
+    if let Some((name, _)) =
+        form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH_PARAM)
+    {
         let message = format!("unknown parameter; did you mean `{WATCH_PARAM}`?");
         return Err(Problem::invalid_field(&name, message));
     }
@@ -188,10 +204,19 @@ impl StreamPoller {
         let hasher = RandomState::new();
         let mut last = None;
         loop {
-            let uri = cursor.as_ref().and_then(LifecycleCursor::next_uri).unwrap_or_else(|| uri.clone());
-            let (status, body) = self.permit.run_throttled(self.fetch_watched_path(&uri)).await;
+            let uri = cursor
+                .as_ref()
+                .and_then(LifecycleCursor::next_uri)
+                .unwrap_or_else(|| uri.clone());
+            let (status, body) = self
+                .permit
+                .run_throttled(self.fetch_watched_path(&uri))
+                .await;
             let with_body = |event: Event, text: &str| {
-                event.data(format!(r#"{{"watch":{name},"status":{},"body":{text}}}"#, status.as_u16()))
+                event.data(format!(
+                    r#"{{"watch":{name},"status":{},"body":{text}}}"#,
+                    status.as_u16()
+                ))
             };
             let hash = hasher.hash_one(&body);
             let has_changed = last.replace(hash) != Some(hash);
@@ -218,9 +243,13 @@ impl StreamPoller {
                     .is_ok_and(|json| json["reason"] == super::UNKNOWN_PATH);
             drop(body);
             match status {
-                StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => return WatchEnd::Stream,
+                StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => {
+                    return WatchEnd::Stream;
+                }
                 // These errors are permanent, and each denied poll would write an audit entry.
-                StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED => {
+                StatusCode::BAD_REQUEST
+                | StatusCode::FORBIDDEN
+                | StatusCode::METHOD_NOT_ALLOWED => {
                     return WatchEnd::Watch;
                 }
                 _ if is_unknown_path => return WatchEnd::Watch,
@@ -233,7 +262,9 @@ impl StreamPoller {
     async fn fetch_watched_path(&self, uri: &Uri) -> (StatusCode, Bytes) {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = uri.clone();
-        request.headers_mut().extend(self.token.clone().map(|token| (AUTHORIZATION, token)));
+        request
+            .headers_mut()
+            .extend(self.token.clone().map(|token| (AUTHORIZATION, token)));
         if let Some(from) = &self.client {
             request.extensions_mut().insert(from.clone());
         }
@@ -242,8 +273,15 @@ impl StreamPoller {
         if let Ok(body) = to_bytes(response.into_body(), MAX_EVENT_BYTES).await {
             return (status, body);
         }
-        let message = "the response is too large for an event; set `page_size` to request fewer results";
-        let response = Problem::new(Code::OutOfRange, "response_too_large", message).into_response();
-        (response.status(), to_bytes(response.into_body(), MAX_EVENT_BYTES).await.unwrap_or_default())
+        let message =
+            "the response is too large for an event; set `page_size` to request fewer results";
+        let response =
+            Problem::new(Code::OutOfRange, "response_too_large", message).into_response();
+        (
+            response.status(),
+            to_bytes(response.into_body(), MAX_EVENT_BYTES)
+                .await
+                .unwrap_or_default(),
+        )
     }
 }

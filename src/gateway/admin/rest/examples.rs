@@ -20,7 +20,9 @@ pub(super) fn for_message(message: &str) -> Value {
 /// Returns the example of a path parameter, or `Null` if there is none.
 pub(super) fn for_parameter(service: &str, name: &str) -> Value {
     let all = &EXAMPLES["parameters"];
-    all.get(format!("{service}.{name}")).unwrap_or(&all[name]).clone()
+    all.get(format!("{service}.{name}"))
+        .unwrap_or(&all[name])
+        .clone()
 }
 
 fn expand_references(value: &mut Value) {

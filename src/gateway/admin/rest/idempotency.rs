@@ -51,12 +51,16 @@ pub(super) async fn idempotency_middleware(
     request: Request,
     next: Next,
 ) -> Response {
-    let key =
-        request.headers().get(KEY_HEADER).filter(|key| !key.is_empty() && !operation.http_method.is_safe());
+    let key = request
+        .headers()
+        .get(KEY_HEADER)
+        .filter(|key| !key.is_empty() && !operation.http_method.is_safe());
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };
-    Box::pin(run_or_replay(state, &operation, key, request, next)).await.into_response()
+    Box::pin(run_or_replay(state, &operation, key, request, next))
+        .await
+        .into_response()
 }
 
 async fn run_or_replay(
@@ -73,12 +77,29 @@ async fn run_or_replay(
         .await
         .map_err(|_| auth::timeout_error())?;
     let body = body.map_err(|_| unreadable_body_error())?;
-    let revision = head.headers.get(IF_MATCH).map(|tag| STANDARD.encode(tag)).unwrap_or_default();
+    let revision = head
+        .headers
+        .get(IF_MATCH)
+        .map(|tag| STANDARD.encode(tag))
+        .unwrap_or_default();
     let path = head.uri.path();
     let query = head.uri.query().unwrap_or_default();
-    let fingerprint = [&*token, &operation.name, path, query, &revision, &STANDARD.encode(&body)].join("\n");
-    let keyed = IdempotentRequest { user: user.id, key, request: hash_secret(&fingerprint) };
-    let seal_key = OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
+    let fingerprint = [
+        &*token,
+        &operation.name,
+        path,
+        query,
+        &revision,
+        &STANDARD.encode(&body),
+    ]
+    .join("\n");
+    let keyed = IdempotentRequest {
+        user: user.id,
+        key,
+        request: hash_secret(&fingerprint),
+    };
+    let seal_key =
+        OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
     let store = state.context.store.clone();
     let request = Request::from_parts(head, body.into());
     // Use a separate task, so that the response is saved even if the client disconnects.
@@ -114,11 +135,16 @@ async fn run_or_replay(
 }
 
 fn replay_response(seal_key: &OperatorKey, sealed: &str) -> Result<Response, Problem> {
-    let saved: SavedResponse =
-        serde_json::from_slice(&seal_key.open(SEAL_CONTEXT, sealed).map_err(internal_error)?)
-            .map_err(internal_error)?;
+    let saved: SavedResponse = serde_json::from_slice(
+        &seal_key
+            .open(SEAL_CONTEXT, sealed)
+            .map_err(internal_error)?,
+    )
+    .map_err(internal_error)?;
     let mut response = saved.try_into_response()?;
-    response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
+    response
+        .headers_mut()
+        .insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
     Ok(response)
 }
 
@@ -136,8 +162,13 @@ impl SavedResponse {
             Some((name.to_string(), value.to_str().ok()?.to_owned()))
         };
         // The body is already in memory.
-        let body = String::from_utf8(to_bytes(body, usize::MAX).await.map_err(internal_error)?.into())
-            .map_err(internal_error)?;
+        let body = String::from_utf8(
+            to_bytes(body, usize::MAX)
+                .await
+                .map_err(internal_error)?
+                .into(),
+        )
+        .map_err(internal_error)?;
         Ok(Self {
             status: head.status.as_u16(),
             headers: head.headers.iter().filter_map(header).collect(),
@@ -148,21 +179,28 @@ impl SavedResponse {
     /// Whether the request may have changed anything. If it has not, its key is released for a retry.
     fn may_have_changed(&self) -> bool {
         let json: Value = serde_json::from_str(&self.body).unwrap_or_default();
-        let is_rejected = StatusCode::from_u16(self.status).is_ok_and(|status| status.is_client_error())
+        let is_rejected = StatusCode::from_u16(self.status)
+            .is_ok_and(|status| status.is_client_error())
             || REFUSALS.iter().any(|reason| json["reason"] == *reason);
         !(is_rejected && json["maybe_applied"] == false)
     }
 
     fn try_into_response(self) -> Result<Response, Problem> {
         let head = Response::builder().status(self.status);
-        let head = self.headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        let head = self
+            .headers
+            .into_iter()
+            .fold(head, |head, (name, value)| head.header(name, value));
         head.body(Body::from(self.body)).map_err(internal_error)
     }
 }
 
 fn internal_error(error: impl Error) -> Problem {
     let message = format!("failed to process a request with an idempotency key: {error}");
-    Problem { maybe_applied: true, ..Problem::new(Code::Internal, "internal", message) }
+    Problem {
+        maybe_applied: true,
+        ..Problem::new(Code::Internal, "internal", message)
+    }
 }
 
 #[cfg(test)]
@@ -175,15 +213,30 @@ mod tests {
     async fn key_is_kept_only_if_an_edit_was_committed() {
         for (error, is_kept) in [
             (EditError::NoAgent, false),
-            (EditError::NoQuorum { voters: 3, reachable: 1 }, false),
+            (
+                EditError::NoQuorum {
+                    voters: 3,
+                    reachable: 1,
+                },
+                false,
+            ),
             (EditError::NoLeader, false),
             (EditError::Restoring, false),
             (EditError::Contended, false),
-            (EditError::Unconfirmed { revision: 1, cause: String::new() }, true),
+            (
+                EditError::Unconfirmed {
+                    revision: 1,
+                    cause: String::new(),
+                },
+                true,
+            ),
         ] {
             let response = Problem::from(CommitError::Edit(error.clone())).into_response();
             assert_eq!(
-                SavedResponse::capture(response).await.unwrap().may_have_changed(),
+                SavedResponse::capture(response)
+                    .await
+                    .unwrap()
+                    .may_have_changed(),
                 is_kept,
                 "{error}"
             );

@@ -42,15 +42,21 @@ fn check_message(
 ) -> Result<(), Problem> {
     for (name, value) in &mut *fields {
         let path = format!("{prefix}{name}");
-        let field =
-            kind.get_field_by_name(name).ok_or_else(|| unknown_name_error(kind, name, &path, "field"))?;
+        let field = kind
+            .get_field_by_name(name)
+            .ok_or_else(|| unknown_name_error(kind, name, &path, "field"))?;
         check_field(&field, value, &path)?;
     }
     for oneof in kind.oneofs() {
-        let mut present = oneof.fields().filter(|field| fields.contains_key(field.name()));
+        let mut present = oneof
+            .fields()
+            .filter(|field| fields.contains_key(field.name()));
         if let (Some(first), Some(second)) = (present.next(), present.next()) {
             let message = format!("cannot be combined with `{prefix}{}`", first.name());
-            return Err(Problem::invalid_field(&format!("{prefix}{}", second.name()), message));
+            return Err(Problem::invalid_field(
+                &format!("{prefix}{}", second.name()),
+                message,
+            ));
         }
     }
     Ok(())
@@ -59,14 +65,21 @@ fn check_message(
 fn check_field(field: &FieldDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
     match value {
         // In a JSON merge patch, null deletes a value. Here it would silently change nothing.
-        Value::Null => Err(Problem::invalid_field(path, "must not be null; omit the field instead")),
+        Value::Null => Err(Problem::invalid_field(
+            path,
+            "must not be null; omit the field instead",
+        )),
         // Every map in the API has string values, which a test checks.
-        Value::Object(entries) if field.is_map() => entries
-            .iter_mut()
-            .try_for_each(|(key, value)| check_value(&Kind::String, value, &format!("{path}.{key}"))),
+        Value::Object(entries) if field.is_map() => {
+            entries.iter_mut().try_for_each(|(key, value)| {
+                check_value(&Kind::String, value, &format!("{path}.{key}"))
+            })
+        }
         Value::Array(items) if field.is_list() => {
             let mut items = items.iter_mut().enumerate();
-            items.try_for_each(|(index, item)| check_value(&field.kind(), item, &format!("{path}[{index}]")))
+            items.try_for_each(|(index, item)| {
+                check_value(&field.kind(), item, &format!("{path}[{index}]"))
+            })
         }
         other if field.is_list() => Err(wrong_type_error(path, "an array", other)),
         value => check_value(&field.kind(), value, path),
@@ -84,18 +97,26 @@ fn check_value(kind: &Kind, value: &mut Value, path: &str) -> Result<(), Problem
         (Kind::Enum(kind), value) => check_enum(kind, value, path),
         (Kind::Message(kind), value) if kind.full_name() == TIMESTAMP => {
             let expected = "expected an RFC 3339 timestamp such as \"2027-01-31T08:00:00Z\"";
-            let at =
-                parse_well_known_type(kind, value).ok_or_else(|| Problem::invalid_field(path, expected))?;
+            let at = parse_well_known_type(kind, value)
+                .ok_or_else(|| Problem::invalid_field(path, expected))?;
             validate::timestamp_millis(path, Some(at)).map(drop)
         }
         (Kind::Message(kind), value) if kind.full_name() == DURATION => {
             match parse_well_known_type(kind, value) {
-                Some(time::Duration { seconds: 0.., nanos: 0.. }) => Ok(()),
+                Some(time::Duration {
+                    seconds: 0..,
+                    nanos: 0..,
+                }) => Ok(()),
                 Some(_) => Err(Problem::invalid_field(path, "must not be negative")),
-                None => Err(Problem::invalid_field(path, "expected a duration in seconds such as \"900s\"")),
+                None => Err(Problem::invalid_field(
+                    path,
+                    "expected a duration in seconds such as \"900s\"",
+                )),
             }
         }
-        (Kind::Message(kind), Value::Object(fields)) => check_message(kind, fields, &format!("{path}.")),
+        (Kind::Message(kind), Value::Object(fields)) => {
+            check_message(kind, fields, &format!("{path}."))
+        }
         (Kind::Message(_), other) => Err(wrong_type_error(path, "an object", other)),
         (Kind::Uint32, value) => check_integer(value, u32::MAX.into(), path),
         // The only other type in the API is uint64, which a test checks.
@@ -105,10 +126,17 @@ fn check_value(kind: &Kind, value: &mut Value, path: &str) -> Result<(), Problem
 
 fn check_enum(kind: &EnumDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
     // The zero value means "not set", so accepting it would silently apply the default.
-    let mut names = kind.values().skip(1).map(|candidate| candidate.name().to_owned());
+    let mut names = kind
+        .values()
+        .skip(1)
+        .map(|candidate| candidate.name().to_owned());
     let found = names.find(|name| *value == **name || *value == json_name(kind.name(), name));
-    let expected =
-        || Problem::invalid_field(path, format!("expected one of: {}", enum_names(kind).join(", ")));
+    let expected = || {
+        Problem::invalid_field(
+            path,
+            format!("expected one of: {}", enum_names(kind).join(", ")),
+        )
+    };
     *value = found.ok_or_else(expected)?.into();
     Ok(())
 }
@@ -117,7 +145,10 @@ fn check_integer(value: &mut Value, max: u64, path: &str) -> Result<(), Problem>
     let number = match &*value {
         // JSON does not distinguish 5.0 from 5.
         Value::Number(number) => number.as_u64().or_else(|| {
-            number.as_f64().filter(|float| *float >= 0.0 && float.fract() == 0.0).map(|float| float as u64)
+            number
+                .as_f64()
+                .filter(|float| *float >= 0.0 && float.fract() == 0.0)
+                .map(|float| float as u64)
         }),
         // Protobuf libraries encode 64-bit integers as strings.
         Value::String(text) if max == MAX_INTEGER => text.parse().ok(),
@@ -125,19 +156,38 @@ fn check_integer(value: &mut Value, max: u64, path: &str) -> Result<(), Problem>
     };
     *value = match number {
         Some(number) if number <= max => number.into(),
-        Some(_) => return Err(Problem::invalid_field(path, format!("must be at most {max}"))),
-        None => return Err(Problem::invalid_field(path, "expected a non-negative integer")),
+        Some(_) => {
+            return Err(Problem::invalid_field(
+                path,
+                format!("must be at most {max}"),
+            ));
+        }
+        None => {
+            return Err(Problem::invalid_field(
+                path,
+                "expected a non-negative integer",
+            ));
+        }
     };
     Ok(())
 }
 
 /// Parses a timestamp or a duration.
-fn parse_well_known_type<T: prost::Message + Default>(kind: &MessageDescriptor, value: &Value) -> Option<T> {
-    DynamicMessage::deserialize(kind.clone(), value).ok()?.transcode_to().ok()
+fn parse_well_known_type<T: prost::Message + Default>(
+    kind: &MessageDescriptor,
+    value: &Value,
+) -> Option<T> {
+    DynamicMessage::deserialize(kind.clone(), value)
+        .ok()?
+        .transcode_to()
+        .ok()
 }
 
 fn wrong_type_error(path: &str, expected: &str, value: &Value) -> Problem {
-    Problem::invalid_field(path, format!("expected {expected}, got {}", type_name(value)))
+    Problem::invalid_field(
+        path,
+        format!("expected {expected}, got {}", type_name(value)),
+    )
 }
 
 pub(super) const fn type_name(value: &Value) -> &'static str {
@@ -157,11 +207,19 @@ fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &s
     /// for a huge name.
     const COMPARED_CHARS: usize = 64;
     const MIN_SIMILARITY: f64 = 0.6;
-    let name = name.chars().take(COMPARED_CHARS).collect::<String>().to_lowercase();
+    let name = name
+        .chars()
+        .take(COMPARED_CHARS)
+        .collect::<String>()
+        .to_lowercase();
     let valid: Vec<_> = kind.fields().map(|field| field.name().to_owned()).collect();
-    let scored = valid.iter().map(|valid| (strsim::normalized_damerau_levenshtein(&name, valid), valid));
+    let scored = valid
+        .iter()
+        .map(|valid| (strsim::normalized_damerau_levenshtein(&name, valid), valid));
     let hint = match scored.max_by(|one, other| one.0.total_cmp(&other.0)) {
-        Some((similarity, nearest)) if similarity >= MIN_SIMILARITY => format!("did you mean `{nearest}`?"),
+        Some((similarity, nearest)) if similarity >= MIN_SIMILARITY => {
+            format!("did you mean `{nearest}`?")
+        }
         Some(_) => format!("expected one of: {}", valid.join(", ")),
         None => format!("this operation has no {noun}s"),
     };
@@ -170,7 +228,10 @@ fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &s
 
 /// The JSON names of an enum's values, without the zero value, which means "not set".
 pub(crate) fn enum_names(kind: &EnumDescriptor) -> Vec<String> {
-    kind.values().skip(1).map(|value| json_name(kind.name(), value.name())).collect()
+    kind.values()
+        .skip(1)
+        .map(|value| json_name(kind.name(), value.name()))
+        .collect()
 }
 
 pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Error> {
@@ -219,10 +280,16 @@ fn shorten_enums(value: &mut Value, kind: &Kind) {
 }
 
 /// Converts a query such as `group=site&page_size=5` to the fields for [`decode_request`].
-pub(super) fn parse_query(kind: &MessageDescriptor, query: &str) -> Result<Map<String, Value>, Problem> {
+pub(super) fn parse_query(
+    kind: &MessageDescriptor,
+    query: &str,
+) -> Result<Map<String, Value>, Problem> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for (name, text) in form_urlencoded::parse(query.as_bytes()) {
-        by_name.entry(name.into_owned()).or_default().push(text.into_owned());
+        by_name
+            .entry(name.into_owned())
+            .or_default()
+            .push(text.into_owned());
     }
     by_name
         .into_iter()
@@ -231,13 +298,19 @@ pub(super) fn parse_query(kind: &MessageDescriptor, query: &str) -> Result<Map<S
 }
 
 /// Converts the values of one query parameter to the JSON type of its field.
-fn parse_parameter(kind: &MessageDescriptor, name: &str, texts: &[String]) -> Result<Value, Problem> {
-    let field =
-        kind.get_field_by_name(name).ok_or_else(|| unknown_name_error(kind, name, name, "parameter"))?;
+fn parse_parameter(
+    kind: &MessageDescriptor,
+    name: &str,
+    texts: &[String],
+) -> Result<Value, Problem> {
+    let field = kind
+        .get_field_by_name(name)
+        .ok_or_else(|| unknown_name_error(kind, name, name, "parameter"))?;
     let convert = |text: &String| match field.kind() {
-        Kind::Bool => {
-            text.parse().map(Value::Bool).map_err(|_| Problem::invalid_field(name, "expected true or false"))
-        }
+        Kind::Bool => text
+            .parse()
+            .map(Value::Bool)
+            .map_err(|_| Problem::invalid_field(name, "expected true or false")),
         Kind::Uint32 | Kind::Uint64 => text
             .parse()
             .map(Value::Number)
@@ -260,7 +333,11 @@ mod tests {
     use super::{super::operations, *};
 
     fn input_descriptor(name: &str) -> MessageDescriptor {
-        operations::list_all().into_iter().find(|call| call.name == name).unwrap().input
+        operations::list_all()
+            .into_iter()
+            .find(|call| call.name == name)
+            .unwrap()
+            .input
     }
 
     fn to_json(message: &DynamicMessage) -> Value {
@@ -276,10 +353,23 @@ mod tests {
         let kind = input_descriptor("Agents/SetAdminState");
         let input_json = json!({ "agent": "a1", "admin_state": "draining", "force": true });
         let message = decode_request(&kind, fields(input_json.clone())).unwrap();
-        assert_eq!(message.get_field_by_name("admin_state").unwrap().as_enum_number(), Some(2));
+        assert_eq!(
+            message
+                .get_field_by_name("admin_state")
+                .unwrap()
+                .as_enum_number(),
+            Some(2)
+        );
         assert_eq!(to_json(&message), input_json);
-        let long = decode_request(&kind, fields(json!({ "admin_state": "ADMIN_STATE_DRAINING" }))).unwrap();
-        assert_eq!(to_json(&long), json!({ "agent": "", "admin_state": "draining", "force": false }));
+        let long = decode_request(
+            &kind,
+            fields(json!({ "admin_state": "ADMIN_STATE_DRAINING" })),
+        )
+        .unwrap();
+        assert_eq!(
+            to_json(&long),
+            json!({ "agent": "", "admin_state": "draining", "force": false })
+        );
         for invalid in [
             json!({ "agnet": "a1" }),
             json!({ "admin_state": "resting" }),
@@ -295,7 +385,11 @@ mod tests {
     #[test]
     fn query_parameters_get_their_field_types() {
         let kind = input_descriptor("Sessions/List");
-        let read = |text| parse_query(&kind, text).map(Value::Object).map_err(|error| error.message);
+        let read = |text| {
+            parse_query(&kind, text)
+                .map(Value::Object)
+                .map_err(|error| error.message)
+        };
         let expected = json!({ "group": "a/b c", "page_size": 5, "failed": true });
         assert_eq!(read("group=a%2Fb+c&page_size=5&failed=true"), Ok(expected));
         assert_eq!(read(""), Ok(json!({})));
@@ -303,10 +397,18 @@ mod tests {
             read("since_time=2027-01-31T09:00:00+01:00"),
             Ok(json!({ "since_time": "2027-01-31T09:00:00+01:00" }))
         );
-        for invalid in ["page_size=many", "failed=1", "page_size=1&page_size=2", "colour=red"] {
+        for invalid in [
+            "page_size=many",
+            "failed=1",
+            "page_size=1&page_size=2",
+            "colour=red",
+        ] {
             assert!(read(invalid).is_err(), "{invalid}");
         }
         let error = parse_query(&input_descriptor("Notifications/List"), "a=1").unwrap_err();
-        assert_eq!(error.message, "a: unknown parameter; this operation has no parameters");
+        assert_eq!(
+            error.message,
+            "a: unknown parameter; this operation has no parameters"
+        );
     }
 }

@@ -43,20 +43,30 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     let mut schemas = Schemas::new();
     // Requests come first, so a message that is used in both directions gets the schema for requests.
     for op in ops {
-        op.input.fields().for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
+        op.input
+            .fields()
+            .for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
     }
     let mut tags = Vec::new();
     for op in ops {
         let method = op.http_method.as_str().to_lowercase();
-        paths.entry(op.path.as_str()).or_default().insert(method, operation_object(op));
+        paths
+            .entry(op.path.as_str())
+            .or_default()
+            .insert(method, operation_object(op));
         if op.output.fields().len() > 0 {
             define_schemas(&Kind::Message(op.output.clone()), false, &mut schemas);
         }
-        tags.push(json!({ "name": op.name.split('/').next(), "description": op.service_description }));
+        tags.push(
+            json!({ "name": op.name.split('/').next(), "description": op.service_description }),
+        );
     }
     tags.dedup();
     tags.push(json!({ "name": "Events", "description": "Live updates, delivered as server-sent events." }));
-    paths.entry(events::PATH).or_default().insert("get".to_owned(), events_operation());
+    paths
+        .entry(events::PATH)
+        .or_default()
+        .insert("get".to_owned(), events_operation());
     schemas.insert("Problem".to_owned(), problem_schema());
     json!({
         "openapi": "3.1.0",
@@ -73,8 +83,8 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
 
 fn operation_object(op: &RestOperation) -> Value {
     let (service, method) = op.name.split_once('/').unwrap_or_default();
-    let role =
-        method_table::find_spec(&op.name).map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
+    let role = method_table::find_spec(&op.name)
+        .map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
     let mut operation = json!({
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],
@@ -87,22 +97,31 @@ fn operation_object(op: &RestOperation) -> Value {
         operation["requestBody"] = request_body_object(op);
     }
     if op.output.fields().len() == 0 {
-        operation["responses"]["204"] = json!({ "description": "Success. The response has no body." });
+        operation["responses"]["204"] =
+            json!({ "description": "Success. The response has no body." });
         return operation;
     }
     let content = json!({ "schema": schema_ref(schema_name(&op.output)), "example": examples::for_message(op.output.name()) });
     let success = &mut operation["responses"][op.success_status().as_str()];
     *success = json!({ "description": "Success.", "content": { "application/json": content } });
-    if ETAG_FIELDS.iter().any(|name| op.output.get_field_by_name(name).is_some()) {
+    if ETAG_FIELDS
+        .iter()
+        .any(|name| op.output.get_field_by_name(name).is_some())
+    {
         let description = "The group's config revision, for use in `If-Match`.";
-        success["headers"]["ETag"] = json!({ "description": description, "schema": { "type": "string" } });
+        success["headers"]["ETag"] =
+            json!({ "description": description, "schema": { "type": "string" } });
     }
     operation
 }
 
 fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
     let mut parameters = Vec::new();
-    for field in op.input.fields().filter(|field| !op.takes_body || op.is_path_param(field.name())) {
+    for field in op
+        .input
+        .fields()
+        .filter(|field| !op.takes_body || op.is_path_param(field.name()))
+    {
         let is_in_path = op.is_path_param(field.name());
         let mut parameter = json!({
             "name": field.name(),
@@ -136,13 +155,19 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
 }
 
 fn request_body_object(op: &RestOperation) -> Value {
-    let fields = op.input.fields().filter(|field| !op.is_path_param(field.name()));
-    let properties: Map<_, _> =
-        fields.map(|field| property_entry(&field, constrained_schema(op, &field))).collect();
+    let fields = op
+        .input
+        .fields()
+        .filter(|field| !op.is_path_param(field.name()));
+    let properties: Map<_, _> = fields
+        .map(|field| property_entry(&field, constrained_schema(op, &field)))
+        .collect();
     let mut schema = json!({ "type": "object", "properties": properties, "required": op.required_fields, "additionalProperties": false });
     for name in op.required_fields {
         let property = &mut schema["properties"][name];
-        if property.get("type").is_some_and(|kind| kind == "string") && property.get("pattern").is_none() {
+        if property.get("type").is_some_and(|kind| kind == "string")
+            && property.get("pattern").is_none()
+        {
             property["minLength"] = 1.into();
         }
     }
@@ -151,7 +176,8 @@ fn request_body_object(op: &RestOperation) -> Value {
 }
 
 fn events_operation() -> Value {
-    let event = json!({ "watch": "groups/site-1", "status": 200, "body": examples::for_message("Group") });
+    let event =
+        json!({ "watch": "groups/site-1", "status": 200, "body": examples::for_message("Group") });
     json!({
         "operationId": "eventsWatch",
         "tags": ["Events"],
@@ -197,9 +223,14 @@ fn constrained_schema(op: &RestOperation, field: &FieldDescriptor) -> Value {
 fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
     match kind {
         Kind::Enum(kind) => drop(schemas.insert(kind.name().to_owned(), enum_schema(kind))),
-        Kind::Message(kind) if !kind.is_map_entry() && ![TIMESTAMP, DURATION].contains(&kind.full_name()) => {
-            schemas.entry(schema_name(kind).to_owned()).or_insert_with(|| message_schema(kind, is_request));
-            kind.fields().for_each(|field| define_schemas(&field.kind(), is_request, schemas));
+        Kind::Message(kind)
+            if !kind.is_map_entry() && ![TIMESTAMP, DURATION].contains(&kind.full_name()) =>
+        {
+            schemas
+                .entry(schema_name(kind).to_owned())
+                .or_insert_with(|| message_schema(kind, is_request));
+            kind.fields()
+                .for_each(|field| define_schemas(&field.kind(), is_request, schemas));
         }
         _ => {}
     }
@@ -208,26 +239,36 @@ fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
 fn enum_schema(kind: &EnumDescriptor) -> Value {
     let file = kind.parent_file();
     let names = enum_names(kind);
-    let values = names.iter().zip(kind.values().skip(1)).map(|(name, value)| {
-        match leading_comment(&file, value.path()) {
-            text if text.is_empty() => format!("\n- `{name}`"),
-            text => format!("\n- `{name}`: {text}"),
-        }
-    });
-    let description = format!("{}\n{}", leading_comment(&file, kind.path()), values.collect::<String>());
+    let values =
+        names
+            .iter()
+            .zip(kind.values().skip(1))
+            .map(|(name, value)| match leading_comment(&file, value.path()) {
+                text if text.is_empty() => format!("\n- `{name}`"),
+                text => format!("\n- `{name}`: {text}"),
+            });
+    let description = format!(
+        "{}\n{}",
+        leading_comment(&file, kind.path()),
+        values.collect::<String>()
+    );
     json!({ "type": "string", "enum": names, "description": description })
 }
 
 fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
-    let properties: Map<_, _> =
-        kind.fields().map(|field| property_entry(&field, field_schema(&field))).collect();
+    let properties: Map<_, _> = kind
+        .fields()
+        .map(|field| property_entry(&field, field_schema(&field)))
+        .collect();
     let mut schema = json!({ "type": "object", "properties": properties });
     if is_request {
         schema["additionalProperties"] = false.into();
     } else {
         // Responses always include the fields that cannot be unset.
-        let always_set =
-            ALWAYS_SET.iter().find(|(message, _)| *message == kind.name()).map(|(_, fields)| *fields);
+        let always_set = ALWAYS_SET
+            .iter()
+            .find(|(message, _)| *message == kind.name())
+            .map(|(_, fields)| *fields);
         let required = kind.fields().filter(|field| {
             !field.supports_presence() || always_set.unwrap_or_default().contains(&field.name())
         });
@@ -237,7 +278,10 @@ fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
 }
 
 fn property_entry(field: &FieldDescriptor, schema: Value) -> (String, Value) {
-    (field.name().to_owned(), with_description(schema, field_description(field)))
+    (
+        field.name().to_owned(),
+        with_description(schema, field_description(field)),
+    )
 }
 
 fn with_description(mut schema: Value, description: String) -> Value {
@@ -250,14 +294,23 @@ fn with_description(mut schema: Value, description: String) -> Value {
 /// Returns a field's comment. A oneof is described in prose, because client generators handle `oneOf` poorly.
 fn field_description(field: &FieldDescriptor) -> String {
     let text = leading_comment(&field.parent_file(), field.path());
-    let siblings = field
-        .containing_oneof()
-        .map(|oneof| oneof.fields().filter(|other| other != field).collect::<Vec<_>>());
-    let siblings: Vec<_> = siblings.iter().flatten().map(|other| format!("`{}`", other.name())).collect();
+    let siblings = field.containing_oneof().map(|oneof| {
+        oneof
+            .fields()
+            .filter(|other| other != field)
+            .collect::<Vec<_>>()
+    });
+    let siblings: Vec<_> = siblings
+        .iter()
+        .flatten()
+        .map(|other| format!("`{}`", other.name()))
+        .collect();
     if siblings.is_empty() {
         return text;
     }
-    format!("{text} Mutually exclusive with {}.", siblings.join(", ")).trim_start().to_owned()
+    format!("{text} Mutually exclusive with {}.", siblings.join(", "))
+        .trim_start()
+        .to_owned()
 }
 
 fn field_schema(field: &FieldDescriptor) -> Value {
@@ -278,7 +331,11 @@ fn field_schema(field: &FieldDescriptor) -> Value {
         },
         _ => json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": MAX_INTEGER }),
     };
-    if field.is_list() { json!({ "type": "array", "items": item }) } else { item }
+    if field.is_list() {
+        json!({ "type": "array", "items": item })
+    } else {
+        item
+    }
 }
 
 /// Returns a message's name without the suffix `Response`, which client generators use for their own types.
@@ -319,18 +376,33 @@ mod tests {
         let ops = operations::list_all();
         let document = build_document(&ops);
         let paths = document["paths"].as_object().unwrap();
-        let operations: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
-        assert_eq!(operations, ops.len() + 1, "one operation per method, plus the event stream");
+        let operations: usize = paths
+            .values()
+            .map(|path| path.as_object().unwrap().len())
+            .sum();
+        assert_eq!(
+            operations,
+            ops.len() + 1,
+            "one operation per method, plus the event stream"
+        );
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
-        assert_eq!(update["parameters"].as_array().unwrap().len(), 4, "{update}");
+        assert_eq!(
+            update["parameters"].as_array().unwrap().len(),
+            4,
+            "{update}"
+        );
         assert!(update["responses"]["200"]["headers"]["ETag"].is_object());
-        let properties = &update["requestBody"]["content"]["application/json"]["schema"]["properties"];
+        let properties =
+            &update["requestBody"]["content"]["application/json"]["schema"]["properties"];
         assert!(properties["target"].is_object() && properties["name"].is_null());
         // Every schema that is named exists.
         let text = document.to_string();
         for reference in text.split("#/components/schemas/").skip(1) {
             let name = reference.split('"').next().unwrap();
-            assert!(document["components"]["schemas"][name].is_object(), "{name}");
+            assert!(
+                document["components"]["schemas"][name].is_object(),
+                "{name}"
+            );
         }
     }
 
@@ -341,16 +413,26 @@ mod tests {
         for op in &ops {
             let name = &op.name;
             let operation = &document["paths"][&op.path][op.http_method.as_str().to_lowercase()];
-            assert!((1..=60).contains(&op.summary.len()) && operation["summary"] == op.summary, "{name}");
-            assert!(op.description.ends_with('.') && !op.service_description.is_empty(), "{name}");
+            assert!(
+                (1..=60).contains(&op.summary.len()) && operation["summary"] == op.summary,
+                "{name}"
+            );
+            assert!(
+                op.description.ends_with('.') && !op.service_description.is_empty(),
+                "{name}"
+            );
             for parameter in operation["parameters"].as_array().unwrap() {
                 assert_ne!(parameter["description"], "", "{name}: {parameter}");
-                assert!(parameter["in"] != "path" || parameter["example"].is_string(), "{name}: {parameter}");
+                assert!(
+                    parameter["in"] != "path" || parameter["example"].is_string(),
+                    "{name}: {parameter}"
+                );
             }
             let parse = |kind, body: &Value| {
                 let example = body["content"]["application/json"]["example"].as_object();
-                let example =
-                    example.unwrap_or_else(|| panic!("{name} needs an entry in examples.json")).clone();
+                let example = example
+                    .unwrap_or_else(|| panic!("{name} needs an entry in examples.json"))
+                    .clone();
                 (
                     json::decode_request(kind, example.clone())
                         .unwrap_or_else(|error| panic!("{name}: {error}")),
@@ -359,11 +441,18 @@ mod tests {
             };
             if op.takes_body {
                 let (_, example) = parse(&op.input, &operation["requestBody"]);
-                assert!(op.required_fields.iter().all(|field| example.contains_key(*field)), "{name}");
+                assert!(
+                    op.required_fields
+                        .iter()
+                        .all(|field| example.contains_key(*field)),
+                    "{name}"
+                );
             }
             if op.output.fields().len() > 0 {
-                let (message, example) =
-                    parse(&op.output, &operation["responses"][op.success_status().as_str()]);
+                let (message, example) = parse(
+                    &op.output,
+                    &operation["responses"][op.success_status().as_str()],
+                );
                 let written: Value =
                     serde_json::from_slice(&json::encode_response(&message).unwrap()).unwrap();
                 assert_eq!(
@@ -390,15 +479,21 @@ mod tests {
         );
         assert!(schemas["LabelsEntry"].is_null());
         for (message, fields) in ALWAYS_SET {
-            let required = schemas[message.trim_end_matches("Response")]["required"].as_array().unwrap();
-            assert!(fields.iter().all(|field| required.contains(&json!(field))), "{message}");
+            let required = schemas[message.trim_end_matches("Response")]["required"]
+                .as_array()
+                .unwrap();
+            assert!(
+                fields.iter().all(|field| required.contains(&json!(field))),
+                "{message}"
+            );
         }
     }
 
     #[test]
     fn every_property_has_a_description() {
-        for (name, schema) in
-            build_document(&operations::list_all())["components"]["schemas"].as_object().unwrap()
+        for (name, schema) in build_document(&operations::list_all())["components"]["schemas"]
+            .as_object()
+            .unwrap()
         {
             for (property, schema) in schema["properties"].as_object().into_iter().flatten() {
                 assert!(schema["description"].is_string(), "{name}.{property}");

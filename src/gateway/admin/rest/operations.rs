@@ -76,16 +76,24 @@ pub(crate) fn list_all() -> Vec<RestOperation> {
 impl RestOperation {
     fn from_method(method: &MethodDescriptor) -> Option<Self> {
         let options = method.options();
-        let (_, rule) = options.extensions().find(|(option, _)| option.full_name() == "google.api.http")?;
+        let (_, rule) = options
+            .extensions()
+            .find(|(option, _)| option.full_name() == "google.api.http")?;
         let text = |name| {
             let value = rule.as_message()?.get_field_by_name(name)?;
-            value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
+            value
+                .as_str()
+                .filter(|text| !text.is_empty())
+                .map(str::to_owned)
         };
-        let (http_method, path) =
-            HTTP_METHODS.into_iter().find_map(|(name, http_method)| Some((http_method, text(name)?)))?;
+        let (http_method, path) = HTTP_METHODS
+            .into_iter()
+            .find_map(|(name, http_method)| Some((http_method, text(name)?)))?;
         let service = method.parent_service();
         let name = format!("{}/{}", service.name(), method.name());
-        let required_fields = REQUIRED_FIELDS.into_iter().find(|(operation, _)| *operation == name);
+        let required_fields = REQUIRED_FIELDS
+            .into_iter()
+            .find(|(operation, _)| *operation == name);
         let comment = leading_comment(&service.parent_file(), method.path());
         let (summary, description) = comment.split_once("\n\n").unwrap_or((comment.as_str(), ""));
         Some(Self {
@@ -99,13 +107,19 @@ impl RestOperation {
             takes_body: text("body").is_some(),
             input: method.input(),
             output: method.output(),
-            grpc_path: format!("/{}/{}", service.full_name(), method.name()).parse().ok()?,
+            grpc_path: format!("/{}/{}", service.full_name(), method.name())
+                .parse()
+                .ok()?,
         })
     }
 
     /// Returns the HTTP status of a successful response with a body.
     pub(super) fn success_status(&self) -> StatusCode {
-        if self.name.ends_with("/Create") { StatusCode::CREATED } else { StatusCode::OK }
+        if self.name.ends_with("/Create") {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        }
     }
 
     pub(crate) fn is_path_param(&self, field: &str) -> bool {
@@ -118,11 +132,18 @@ impl RestOperation {
 /// Returns the comment above a definition, with each paragraph on one line. `path` is the definition's
 /// descriptor path.
 pub(super) fn leading_comment(file: &FileDescriptor, path: &[i32]) -> String {
-    let locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
+    let locations = file
+        .file_descriptor_proto()
+        .source_code_info
+        .iter()
+        .flat_map(|info| &info.location);
     let found = locations.into_iter().find(|location| location.path == path);
-    let raw = found.and_then(|location| location.leading_comments.as_deref()).unwrap_or_default();
-    let paragraphs =
-        raw.split("\n\n").map(|paragraph| paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
+    let raw = found
+        .and_then(|location| location.leading_comments.as_deref())
+        .unwrap_or_default();
+    let paragraphs = raw
+        .split("\n\n")
+        .map(|paragraph| paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
     paragraphs.collect::<Vec<_>>().join("\n\n")
 }
 
@@ -136,24 +157,49 @@ mod tests {
     #[test]
     fn every_method_has_unique_rest_path() {
         let operations = list_all();
-        let names: BTreeSet<_> = operations.iter().map(|operation| operation.name.as_str()).collect();
+        let names: BTreeSet<_> = operations
+            .iter()
+            .map(|operation| operation.name.as_str())
+            .collect();
         assert_eq!(names, METHODS.iter().map(|spec| spec.method).collect());
-        let paths: BTreeSet<_> =
-            operations.iter().map(|operation| (operation.http_method.as_str(), &operation.path)).collect();
+        let paths: BTreeSet<_> = operations
+            .iter()
+            .map(|operation| (operation.http_method.as_str(), &operation.path))
+            .collect();
         assert_eq!(paths.len(), operations.len());
-        assert!(operations.iter().all(|operation| axum::routing::MethodFilter::try_from(operation.http_method.clone()).is_ok()));
-        let get = operations.iter().find(|operation| operation.name == "Resources/Get").unwrap();
-        assert!(get.is_path_param("group") && get.is_path_param("name") && !get.is_path_param("resources"));
+        assert!(operations.iter().all(|operation| {
+            axum::routing::MethodFilter::try_from(operation.http_method.clone()).is_ok()
+        }));
+        let get = operations
+            .iter()
+            .find(|operation| operation.name == "Resources/Get")
+            .unwrap();
+        assert!(
+            get.is_path_param("group")
+                && get.is_path_param("name")
+                && !get.is_path_param("resources")
+        );
         for (name, required_fields) in REQUIRED_FIELDS {
-            let operation = operations.iter().find(|operation| operation.name == name).unwrap();
+            let operation = operations
+                .iter()
+                .find(|operation| operation.name == name)
+                .unwrap();
             let is_known = |field: &&str| operation.input.get_field_by_name(field).is_some();
             assert!(
-                required_fields.iter().all(|field| is_known(field) && !operation.is_path_param(field)),
+                required_fields
+                    .iter()
+                    .all(|field| is_known(field) && !operation.is_path_param(field)),
                 "{name}"
             );
         }
-        let revoke = operations.iter().find(|operation| operation.name == "Agents/Revoke").unwrap();
-        assert_eq!((revoke.takes_body, revoke.http_method.as_str()), (false, "DELETE"));
+        let revoke = operations
+            .iter()
+            .find(|operation| operation.name == "Agents/Revoke")
+            .unwrap();
+        assert_eq!(
+            (revoke.takes_body, revoke.http_method.as_str()),
+            (false, "DELETE")
+        );
         assert!(
             revoke.summary == "Revoke an agent"
                 && revoke.description.starts_with("Closes the agent's tunnels")

@@ -27,8 +27,11 @@ impl IntoResponse for Problem {
 
 /// Builds the error response. `is_conditional` says whether the request had an `If-Match` header.
 pub(super) fn from_status(status: Status, is_conditional: bool) -> Response {
-    let reason =
-        status.metadata().get(REASON_HEADER).and_then(|reason| reason.to_str().ok()).unwrap_or_default();
+    let reason = status
+        .metadata()
+        .get(REASON_HEADER)
+        .and_then(|reason| reason.to_str().ok())
+        .unwrap_or_default();
     let code = match status.code() {
         _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
         _ if reason == METHOD_NOT_ALLOWED => StatusCode::METHOD_NOT_ALLOWED,
@@ -39,9 +42,10 @@ pub(super) fn from_status(status: Status, is_conditional: bool) -> Response {
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound | Code::Unimplemented => StatusCode::NOT_FOUND,
         Code::ResourceExhausted if reason == "rate_limited" => StatusCode::TOO_MANY_REQUESTS,
-        Code::AlreadyExists | Code::Aborted | Code::FailedPrecondition | Code::ResourceExhausted => {
-            StatusCode::CONFLICT
-        }
+        Code::AlreadyExists
+        | Code::Aborted
+        | Code::FailedPrecondition
+        | Code::ResourceExhausted => StatusCode::CONFLICT,
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Code::DeadlineExceeded | Code::Cancelled => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
@@ -53,13 +57,19 @@ pub(super) fn from_status(status: Status, is_conditional: bool) -> Response {
         "reason": reason,
         "maybe_applied": status.metadata().contains_key(MAYBE_APPLIED_KEY),
     });
-    if let Some(field) = status.metadata().get(FIELD_KEY).and_then(|field| field.to_str().ok()) {
+    if let Some(field) = status
+        .metadata()
+        .get(FIELD_KEY)
+        .and_then(|field| field.to_str().ok())
+    {
         body["field"] = field.into();
     }
     let mut response = (code, Json(body)).into_response();
     response.headers_mut().insert(CONTENT_TYPE, PROBLEM_JSON);
     if code == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        response
+            .headers_mut()
+            .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     response
 }

@@ -18,7 +18,9 @@ impl EventStream {
             .finish();
         let request = hyper::Request::get(format!("/v1/events?{query}"))
             .header("authorization", format!("Bearer {token}"));
-        let response = gateway.handle_http(request.body(Body::empty()).unwrap()).await;
+        let response = gateway
+            .handle_http(request.body(Body::empty()).unwrap())
+            .await;
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         Self(response.into_body().into_data_stream())
     }
@@ -41,10 +43,18 @@ impl EventStream {
 #[tokio::test]
 async fn stream_reports_changes_until_token_is_revoked() {
     let gateway = TestGateway::new().await;
-    let send = async |request, body| send_rest(&gateway, gateway.admin_token(), request, body).await.2;
+    let send = async |request, body| {
+        send_rest(&gateway, gateway.admin_token(), request, body)
+            .await
+            .2
+    };
     let ann = send("POST /v1/users", json!({ "name": "ann", "role": "viewer" })).await;
-    let mut events =
-        EventStream::open(&gateway, ann["token"].as_str().unwrap(), &["callers", "groups/site"]).await;
+    let mut events = EventStream::open(
+        &gateway,
+        ann["token"].as_str().unwrap(),
+        &["callers", "groups/site"],
+    )
+    .await;
     let first = [events.next().await, events.next().await];
     assert!(
         first.contains(
@@ -53,7 +63,10 @@ async fn stream_reports_changes_until_token_is_revoked() {
         "{first:?}"
     );
     let created = send("POST /v1/groups", json!({ "name": "site" })).await;
-    assert_eq!(events.next().await, json!({ "watch": "groups/site", "status": 200, "body": created }));
+    assert_eq!(
+        events.next().await,
+        json!({ "watch": "groups/site", "status": 200, "body": created })
+    );
     send("DELETE /v1/users/ann", Value::Null).await;
     assert_eq!(events.next().await["status"], 401);
     // The other watch may have reported the same error.
@@ -72,19 +85,37 @@ async fn stream_ends_when_gateway_drains() {
 #[tokio::test]
 async fn stream_requires_token_and_watches_only_get_operations() {
     let gateway = TestGateway::new().await;
-    assert_eq!(send_rest(&gateway, "", "GET /v1/events?watch=groups", Value::Null).await.0, 401);
-    for query in ["", "other=groups", "watch=a%0Ab", &"watch=groups&".repeat(9)] {
+    assert_eq!(
+        send_rest(&gateway, "", "GET /v1/events?watch=groups", Value::Null)
+            .await
+            .0,
+        401
+    );
+    for query in [
+        "",
+        "other=groups",
+        "watch=a%0Ab",
+        &"watch=groups&".repeat(9),
+    ] {
         assert_eq!(
-            send_rest(&gateway, gateway.admin_token(), &format!("GET /v1/events?{query}"), Value::Null)
-                .await
-                .0,
+            send_rest(
+                &gateway,
+                gateway.admin_token(),
+                &format!("GET /v1/events?{query}"),
+                Value::Null
+            )
+            .await
+            .0,
             400,
             "{query}"
         );
     }
-    for (path, status) in
-        [("events?watch=groups", 404), ("../console/", 404), ("auth/session", 405), ("groups?a=1", 400)]
-    {
+    for (path, status) in [
+        ("events?watch=groups", 404),
+        ("../console/", 404),
+        ("auth/session", 405),
+        ("groups?a=1", 400),
+    ] {
         let mut events = EventStream::open(&gateway, gateway.admin_token(), &[path]).await;
         assert_eq!(events.next().await["status"], status, "{path}");
         assert!(events.next().await.is_null(), "{path}");

@@ -19,8 +19,9 @@ use tonic::{Request, Response, Status, transport::Server};
 use warren_api::{
     convert,
     v1::{
-        self, EnrollResponse, Failed, GroupSnapshot, LogRequest, LogResponse, ProbeRequest, ProbeResponse,
-        ProposeResponse, Refused, SelfReport, UpdateTrustRequest, UpdateTrustResponse, WatchRequest,
+        self, EnrollResponse, Failed, GroupSnapshot, LogRequest, LogResponse, ProbeRequest,
+        ProbeResponse, ProposeResponse, Refused, SelfReport, UpdateTrustRequest,
+        UpdateTrustResponse, WatchRequest,
         control_server::{Control, ControlServer},
         propose_response::Outcome,
     },
@@ -63,9 +64,21 @@ impl FakeSite {
 
     /// Makes the agent the seed of its group's first epoch.
     pub(super) async fn bootstrap(fixture: &TestGateway, enrolled: &EnrollResponse) {
-        let record =
-            fixture.context.store.agents().get(enrolled.agent_id.parse().unwrap()).await.unwrap().unwrap();
-        fixture.context.control.group(record.group).plan_first_join(&record).await.unwrap();
+        let record = fixture
+            .context
+            .store
+            .agents()
+            .get(enrolled.agent_id.parse().unwrap())
+            .await
+            .unwrap()
+            .unwrap();
+        fixture
+            .context
+            .control
+            .group(record.group)
+            .plan_first_join(&record)
+            .await
+            .unwrap();
     }
 
     /// Starts the agent's tunnel, and waits until the gateway has seen its group.
@@ -101,12 +114,26 @@ impl FakeSite {
         let known = identity.clone();
         tokio::spawn(async move { tunnels.run_tunnel(gateway, known).await });
         let seen = async {
-            while fixture.context.registry.group(group).and_then(|group| group.view.clone()).is_none() {
+            while fixture
+                .context
+                .registry
+                .group(group)
+                .and_then(|group| group.view.clone())
+                .is_none()
+            {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(Duration::from_secs(5), seen).await.expect("the gateway sees the group");
-        Self { group, agent, identity, member, handle }
+        timeout(Duration::from_secs(5), seen)
+            .await
+            .expect("the gateway sees the group");
+        Self {
+            group,
+            agent,
+            identity,
+            member,
+            handle,
+        }
     }
 
     pub(crate) fn lose_quorum(&self) {
@@ -126,9 +153,17 @@ impl FakeSite {
     /// Adds another agent to the group.
     pub(crate) fn join(&self, member: AgentId) {
         let peer_address = "10.0.0.2:7400".into();
-        let command =
-            GroupCommand::Join { member, name: "second".into(), peer_address, version: "1.0".into() };
-        let proposal = Proposal { request: RequestId(1), at_ms: 1, command };
+        let command = GroupCommand::Join {
+            member,
+            name: "second".into(),
+            peer_address,
+            version: "1.0".into(),
+        };
+        let proposal = Proposal {
+            request: RequestId(1),
+            at_ms: 1,
+            command,
+        };
         self.member.view.send_modify(|view| {
             Arc::make_mut(&mut view.state).apply(&proposal).unwrap();
             view.applied += 1;
@@ -138,9 +173,13 @@ impl FakeSite {
     /// Waits until the agent has been notified that `agent` is revoked.
     pub(crate) async fn wait_for_revocation(&self, agent: &str) {
         let mut trust_updates = self.member.trust_updates.subscribe();
-        let notified = trust_updates.wait_for(|notice| notice.revoked.iter().any(|revoked| revoked == agent));
+        let notified =
+            trust_updates.wait_for(|notice| notice.revoked.iter().any(|revoked| revoked == agent));
         let notified = timeout(Duration::from_secs(5), notified).await;
-        assert!(notified.is_ok(), "the agent was not notified of the revocation of {agent}");
+        assert!(
+            notified.is_ok(),
+            "the agent was not notified of the revocation of {agent}"
+        );
     }
 
     /// The authors of the applied changes, in order.
@@ -156,7 +195,9 @@ impl FakeSite {
 
     /// Waits until the gateway has closed the tunnel.
     pub(crate) async fn wait_until_closed(&self) {
-        timeout(Duration::from_secs(5), self.handle.closed()).await.expect("the tunnel is closed");
+        timeout(Duration::from_secs(5), self.handle.closed())
+            .await
+            .expect("the tunnel is closed");
     }
 }
 
@@ -170,7 +211,11 @@ impl FakeAgent {
             peer_address: "10.0.0.1:7400".into(),
             version: "1.0".into(),
         };
-        let proposal = Proposal { request: RequestId(0), at_ms: 1, command };
+        let proposal = Proposal {
+            request: RequestId(0),
+            at_ms: 1,
+            command,
+        };
         state.apply(&proposal).unwrap();
         let view = GroupView {
             leader: Some(agent),
@@ -199,12 +244,18 @@ impl FakeAgent {
                 message: "no quorum: 1 of 3 voters in touch".into(),
             })
         };
-        Response::new(ProposeResponse { outcome: Some(outcome) })
+        Response::new(ProposeResponse {
+            outcome: Some(outcome),
+        })
     }
 
     fn apply(&self, command: GroupCommand, author: &str) -> Outcome {
         let mut view = self.view.borrow().clone();
-        let proposal = Proposal { request: RequestId(rand::random()), at_ms: 2, command };
+        let proposal = Proposal {
+            request: RequestId(rand::random()),
+            at_ms: 2,
+            command,
+        };
         let applied = match Arc::make_mut(&mut view.state).apply(&proposal) {
             Ok(applied) => applied,
             Err(refusal) => {
@@ -219,7 +270,10 @@ impl FakeAgent {
         view.replicated_config = view.state.signed_config.clone();
         self.view.send_replace(view);
         let config = Some(convert::config_version_to_proto(applied.config));
-        Outcome::Applied(v1::Applied { config, previous_revision: applied.previous_revision })
+        Outcome::Applied(v1::Applied {
+            config,
+            previous_revision: applied.previous_revision,
+        })
     }
 }
 
@@ -227,10 +281,17 @@ impl FakeAgent {
 impl Control for FakeAgent {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<GroupSnapshot, Status>> + Send>>;
 
-    async fn watch(&self, _request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        _request: Request<WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let views = WatchStream::new(self.view.subscribe());
-        let report = SelfReport { site_key: site_public_key().to_string(), ..Default::default() };
-        let snapshots = views.map(move |view| Ok(convert::snapshot_to_proto(&view, report.clone())));
+        let report = SelfReport {
+            site_key: site_public_key().to_string(),
+            ..Default::default()
+        };
+        let snapshots =
+            views.map(move |view| Ok(convert::snapshot_to_proto(&view, report.clone())));
         Ok(Response::new(Box::pin(snapshots)))
     }
 
@@ -248,7 +309,12 @@ impl Control for FakeAgent {
         request: Request<v1::RemoveMemberRequest>,
     ) -> Result<Response<ProposeResponse>, Status> {
         let removal: Signed<MemberRemoval> = request.get_ref().removal.parse().unwrap();
-        Ok(self.propose(GroupCommand::Leave { member: removal.member }, "gateway"))
+        Ok(self.propose(
+            GroupCommand::Leave {
+                member: removal.member,
+            },
+            "gateway",
+        ))
     }
 
     async fn update_trust(
@@ -263,7 +329,9 @@ impl Control for FakeAgent {
         &self,
         _: Request<v1::ExportConfigRequest>,
     ) -> Result<Response<v1::ExportConfigResponse>, Status> {
-        let config = serde_json::to_vec(&self.view.borrow().state.signed_config).unwrap().into();
+        let config = serde_json::to_vec(&self.view.borrow().state.signed_config)
+            .unwrap()
+            .into();
         Ok(Response::new(v1::ExportConfigResponse { config }))
     }
 
@@ -275,13 +343,24 @@ impl Control for FakeAgent {
     }
 
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<LogResponse>, Status> {
-        let lines = vec![format!("after {}, {} at most", request.get_ref().after, request.get_ref().limit)];
+        let lines = vec![format!(
+            "after {}, {} at most",
+            request.get_ref().after,
+            request.get_ref().limit
+        )];
         Ok(Response::new(LogResponse { lines, last: 7 }))
     }
 
-    async fn probe(&self, _request: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
+    async fn probe(
+        &self,
+        _request: Request<ProbeRequest>,
+    ) -> Result<Response<ProbeResponse>, Status> {
         let detail = "nothing is behind this site".to_owned();
-        Ok(Response::new(ProbeResponse { result: "refused".to_owned(), detail, duration_us: 7 }))
+        Ok(Response::new(ProbeResponse {
+            result: "refused".to_owned(),
+            detail,
+            duration_us: 7,
+        }))
     }
 }
 
@@ -307,5 +386,8 @@ async fn serve_sessions(handle: TunnelHandle, member: FakeAgent) {
 
 /// The public key that every test agent reports.
 pub(super) fn site_public_key() -> warren_identity::SitePublicKey {
-    warren_identity::SiteKey::from_text(&"k".repeat(32)).unwrap().public().clone()
+    warren_identity::SiteKey::from_text(&"k".repeat(32))
+        .unwrap()
+        .public()
+        .clone()
 }

@@ -12,10 +12,11 @@ use tonic::{
 use tower::ServiceExt;
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_api::v1::{
-    CreateGroupRequest, CreateTokenRequest, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse,
-    agents_client::AgentsClient, audit_client::AuditClient, callers_client::CallersClient,
-    config_client::ConfigClient, customers_client::CustomersClient, enrollment_client::EnrollmentClient,
-    groups_client::GroupsClient, resources_client::ResourcesClient, sessions_client::SessionsClient,
+    CreateGroupRequest, CreateTokenRequest, EnrollRequest, EnrollResponse, RenewRequest,
+    RenewResponse, agents_client::AgentsClient, audit_client::AuditClient,
+    callers_client::CallersClient, config_client::ConfigClient, customers_client::CustomersClient,
+    enrollment_client::EnrollmentClient, groups_client::GroupsClient,
+    resources_client::ResourcesClient, sessions_client::SessionsClient,
     tokens_client::TokensClient, users_client::UsersClient, webhooks_client::WebhooksClient,
 };
 use warren_control::runtime::Control;
@@ -53,7 +54,11 @@ pub(crate) struct TestGateway {
 
 impl TestGateway {
     pub(crate) async fn new() -> Self {
-        Self::open(Arc::new(tempfile::tempdir().unwrap()), GatewayId::from_random(7)).await
+        Self::open(
+            Arc::new(tempfile::tempdir().unwrap()),
+            GatewayId::from_random(7),
+        )
+        .await
     }
 
     /// Starts a second gateway on the same store, which forwards requests to this one.
@@ -73,14 +78,19 @@ impl TestGateway {
     }
 
     async fn open(dir: Arc<tempfile::TempDir>, gateway: GatewayId) -> Self {
-        let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
+        let overrides =
+            GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
         let config = Arc::new(GatewayConfig::parse("test", "", &overrides).unwrap());
-        let foundation = GatewayState::open(&config, SystemTime::now()).await.unwrap();
+        let foundation = GatewayState::open(&config, SystemTime::now())
+            .await
+            .unwrap();
         let registry = Registry::default();
         let sessions = SessionLog::default();
         let stop = CancellationToken::new();
         // An unoptimized build needs many times the CPU time.
-        registry.quotas().set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), 100_000);
+        registry
+            .quotas()
+            .set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), 100_000);
         let dispatcher = Dispatcher::new(
             registry.clone(),
             Default::default(),
@@ -89,8 +99,13 @@ impl TestGateway {
             Default::default(),
         );
         let store = foundation.store.clone();
-        let ingress =
-            Ingress::new(&config.ingress, store.clone(), registry.clone(), dispatcher, stop.clone());
+        let ingress = Ingress::new(
+            &config.ingress,
+            store.clone(),
+            registry.clone(),
+            dispatcher,
+            stop.clone(),
+        );
         let limits = TunnelLimits {
             gateway,
             tunnel_config: warren_tunnel::Config::default(),
@@ -98,12 +113,22 @@ impl TestGateway {
             max_tunnels: 100,
             budget: warren_tunnel::Budget::new(64 << 20),
         };
-        let relay =
-            warren_proxy::peer_relay::PeerRelay::new(registry.clone(), store.clone(), Default::default());
-        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), relay, limits, stop.clone());
+        let relay = warren_proxy::peer_relay::PeerRelay::new(
+            registry.clone(),
+            store.clone(),
+            Default::default(),
+        );
+        let tunnels =
+            AgentTunnels::new(registry.clone(), store.clone(), relay, limits, stop.clone());
         let key = foundation.token_key.clone();
-        let control =
-            Control::new(store.clone(), registry.clone(), ingress.clone(), key, gateway, stop.clone());
+        let control = Control::new(
+            store.clone(),
+            registry.clone(),
+            ingress.clone(),
+            key,
+            gateway,
+            stop.clone(),
+        );
         tokio::spawn(control.clone().run());
         let context = AdminContext {
             threads: crate::ApiThreads::start().unwrap(),
@@ -115,14 +140,27 @@ impl TestGateway {
             peers: Default::default(),
             gateway,
             ca: foundation.ca,
-            webhooks: WebhookSender::new(config.webhooks.clone(), &foundation.token_key, "https://gateway"),
+            webhooks: WebhookSender::new(
+                config.webhooks.clone(),
+                &foundation.token_key,
+                "https://gateway",
+            ),
             token_key: foundation.token_key,
             config,
             receivers: Receivers::new(Vec::new(), "https://gateway"),
             drain: stop,
         };
-        let admin_token = fs::read_to_string(&foundation.token_path).unwrap().trim().to_owned();
-        Self { routes: routes(context.clone()), context, tunnels, admin_token, dir }
+        let admin_token = fs::read_to_string(&foundation.token_path)
+            .unwrap()
+            .trim()
+            .to_owned();
+        Self {
+            routes: routes(context.clone()),
+            context,
+            tunnels,
+            admin_token,
+            dir,
+        }
     }
 
     /// Returns the number of resources that the store has, in all groups.
@@ -130,7 +168,13 @@ impl TestGateway {
         let states = self.context.store.group_states();
         let mut count = 0;
         for group in states.list_changes().await.unwrap().into_keys() {
-            count += states.load(group, &Arc::default()).await.unwrap().config.resources().count();
+            count += states
+                .load(group, &Arc::default())
+                .await
+                .unwrap()
+                .config
+                .resources()
+                .count();
         }
         count
     }
@@ -164,14 +208,29 @@ impl TestGateway {
 
     fn client_with_identity(&self, token: &str, identity: Option<PeerIdentity>) -> TestClient {
         let requester = test_requester(identity.ok_or(IdentityError::NoCertificate));
-        let interceptor = AuthInterceptor { token: token.to_owned(), requester };
-        TestClient { channel: InterceptedService::new(self.routes.clone(), interceptor) }
+        let interceptor = AuthInterceptor {
+            token: token.to_owned(),
+            requester,
+        };
+        TestClient {
+            channel: InterceptedService::new(self.routes.clone(), interceptor),
+        }
     }
 
     /// Creates a registration token for a group.
     pub(crate) async fn create_registration_token(&self, group: &str, max_uses: u32) -> String {
-        let request = CreateTokenRequest { group: group.into(), max_uses, ..Default::default() };
-        self.admin().tokens().create(request).await.unwrap().into_inner().token
+        let request = CreateTokenRequest {
+            group: group.into(),
+            max_uses,
+            ..Default::default()
+        };
+        self.admin()
+            .tokens()
+            .create(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .token
     }
 
     pub(crate) async fn enroll_with_token(
@@ -187,14 +246,22 @@ impl TestGateway {
             version: "1.0".to_owned(),
         };
         let mut client = EnrollmentClient::new(self.client("").channel);
-        client.enroll(request).await.map(tonic::Response::into_inner)
+        client
+            .enroll(request)
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Enrolls a new agent in an existing group.
     pub(crate) async fn enroll(&self, group: &str, name: &str) -> AgentId {
         let token = self.create_registration_token(group, 1).await;
         let key = PrivateKey::generate().unwrap();
-        self.enroll_with_token(&token, name, &key).await.unwrap().agent_id.parse().unwrap()
+        self.enroll_with_token(&token, name, &key)
+            .await
+            .unwrap()
+            .agent_id
+            .parse()
+            .unwrap()
     }
 
     /// Creates a group with one connected agent, `first`, which is the leader.
@@ -203,10 +270,25 @@ impl TestGateway {
     }
 
     /// Like [`Self::start_site`], with an existing customer and a given agent name.
-    pub(crate) async fn start_customer_site(&self, customer: &str, group: &str, agent: &str) -> FakeSite {
-        let request =
-            CreateGroupRequest { name: group.into(), customer: customer.into(), ..Default::default() };
-        let id = self.admin().groups().create(request).await.unwrap().into_inner().id;
+    pub(crate) async fn start_customer_site(
+        &self,
+        customer: &str,
+        group: &str,
+        agent: &str,
+    ) -> FakeSite {
+        let request = CreateGroupRequest {
+            name: group.into(),
+            customer: customer.into(),
+            ..Default::default()
+        };
+        let id = self
+            .admin()
+            .groups()
+            .create(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .id;
         let token = self.create_registration_token(&id, 1).await;
         let key = PrivateKey::generate().unwrap();
         let enrolled = self.enroll_with_token(&token, agent, &key).await.unwrap();
@@ -214,13 +296,28 @@ impl TestGateway {
     }
 
     /// Handles an HTTP request from a client without a certificate.
-    pub(super) async fn handle_http(&self, mut request: hyper::Request<Body>) -> axum::response::Response {
-        request.extensions_mut().insert(test_requester(Err(IdentityError::NoCertificate)));
-        self.routes.clone().into_axum_router().oneshot(request).await.unwrap()
+    pub(super) async fn handle_http(
+        &self,
+        mut request: hyper::Request<Body>,
+    ) -> axum::response::Response {
+        request
+            .extensions_mut()
+            .insert(test_requester(Err(IdentityError::NoCertificate)));
+        self.routes
+            .clone()
+            .into_axum_router()
+            .oneshot(request)
+            .await
+            .unwrap()
     }
 
     /// Calls a gRPC method with an encoded message and returns the raw response.
-    pub(super) async fn call_grpc(&self, token: &str, method: &str, message: Vec<u8>) -> RawResponse {
+    pub(super) async fn call_grpc(
+        &self,
+        token: &str,
+        method: &str,
+        message: Vec<u8>,
+    ) -> RawResponse {
         let mut body = vec![0];
         body.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
         body.extend(message);
@@ -230,18 +327,32 @@ impl TestGateway {
             .body(Body::from(body))
             .unwrap();
         let response = self.handle_http(request).await;
-        let header =
-            |name| response.headers().get(name).map_or("", |value| value.to_str().unwrap()).to_owned();
+        let header = |name| {
+            response
+                .headers()
+                .get(name)
+                .map_or("", |value| value.to_str().unwrap())
+                .to_owned()
+        };
         let reason = header(REASON_HEADER);
         let message = header("grpc-message");
         let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
-        RawResponse { reason, text: format!("{message}{}", String::from_utf8_lossy(&body)) }
+        RawResponse {
+            reason,
+            text: format!("{message}{}", String::from_utf8_lossy(&body)),
+        }
     }
 
     pub(crate) async fn renew(&self, site: &FakeSite) -> Result<RenewResponse, Status> {
         let key = PrivateKey::generate().unwrap();
-        let request = RenewRequest { csr: key.csr_der().unwrap().into(), ..Default::default() };
-        self.agent(site.identity.clone()).renew(request).await.map(tonic::Response::into_inner)
+        let request = RenewRequest {
+            csr: key.csr_der().unwrap().into(),
+            ..Default::default()
+        };
+        self.agent(site.identity.clone())
+            .renew(request)
+            .await
+            .map(tonic::Response::into_inner)
     }
 }
 
@@ -253,7 +364,11 @@ pub(super) struct RawResponse {
 }
 
 fn test_requester(identity: Result<PeerIdentity, IdentityError>) -> ClientInfo {
-    ClientInfo { address: SocketAddr::from(([192, 0, 2, 1], 4711)), identity, auth_state: Default::default() }
+    ClientInfo {
+        address: SocketAddr::from(([192, 0, 2, 1], 4711)),
+        identity,
+        auth_state: Default::default(),
+    }
 }
 
 pub(crate) type TestChannel = InterceptedService<Routes, AuthInterceptor>;

@@ -7,15 +7,28 @@ use super::{gateway::TestGateway, rest::send_rest};
 
 /// Creates a registration token, always with the same idempotency key. Returns the status, whether the
 /// response is a replay, and the body.
-async fn create_token_with_key(gateway: &TestGateway, user: &str, group: &str) -> (u16, bool, Value) {
+async fn create_token_with_key(
+    gateway: &TestGateway,
+    user: &str,
+    group: &str,
+) -> (u16, bool, Value) {
     let request = hyper::Request::post("/v1/tokens")
         .header("authorization", format!("Bearer {user}"))
         .header("idempotency-key", "run-7");
-    let response =
-        gateway.handle_http(request.body(Body::from(json!({ "group": group }).to_string())).unwrap()).await;
+    let response = gateway
+        .handle_http(
+            request
+                .body(Body::from(json!({ "group": group }).to_string()))
+                .unwrap(),
+        )
+        .await;
     let (head, body) = response.into_parts();
     let body = serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
-    (head.status.as_u16(), head.headers.contains_key("idempotent-replayed"), body)
+    (
+        head.status.as_u16(),
+        head.headers.contains_key("idempotent-replayed"),
+        body,
+    )
 }
 
 #[tokio::test]
@@ -28,17 +41,40 @@ async fn retry_replays_first_response_on_any_gateway() {
         404,
         "a rejected request releases the key"
     );
-    send_rest(&gateway, admin, "POST /v1/groups", json!({ "name": "site" })).await;
+    send_rest(
+        &gateway,
+        admin,
+        "POST /v1/groups",
+        json!({ "name": "site" }),
+    )
+    .await;
     let (status, is_replay, first) = create_token_with_key(&gateway, admin, "site").await;
     assert_eq!((status, is_replay), (201, false));
-    assert_eq!(create_token_with_key(&other, admin, "site").await, (201, true, first.clone()));
-    assert_eq!(gateway.context.store.tokens().list().await.unwrap().len(), 1);
-    assert_eq!(create_token_with_key(&gateway, admin, "annex").await.2["reason"], "idempotency_key_reused");
+    assert_eq!(
+        create_token_with_key(&other, admin, "site").await,
+        (201, true, first.clone())
+    );
+    assert_eq!(
+        gateway.context.store.tokens().list().await.unwrap().len(),
+        1
+    );
+    assert_eq!(
+        create_token_with_key(&gateway, admin, "annex").await.2["reason"],
+        "idempotency_key_reused"
+    );
 
     // Another user cannot get the response with the key, and the store holds it only in encrypted form.
-    assert_eq!(create_token_with_key(&gateway, "wrn_guess", "site").await.0, 401);
-    let (_, _, ann) =
-        send_rest(&gateway, admin, "POST /v1/users", json!({ "name": "ann", "role": "admin" })).await;
+    assert_eq!(
+        create_token_with_key(&gateway, "wrn_guess", "site").await.0,
+        401
+    );
+    let (_, _, ann) = send_rest(
+        &gateway,
+        admin,
+        "POST /v1/users",
+        json!({ "name": "ann", "role": "admin" }),
+    )
+    .await;
     let (status, is_replay, _) =
         create_token_with_key(&gateway, ann["token"].as_str().unwrap(), "site").await;
     assert_eq!((status, is_replay), (201, false));

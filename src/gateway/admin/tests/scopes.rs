@@ -7,7 +7,9 @@ use warren_core::{
     id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId, WebhookId},
     secret_policy::SecretPolicy,
 };
-use warren_proxy::sessions::{ResourceKey, SessionFailure, SessionMeters, SessionOutcome, SessionRecorder};
+use warren_proxy::sessions::{
+    ResourceKey, SessionFailure, SessionMeters, SessionOutcome, SessionRecorder,
+};
 use warren_store::{Store, UserRole, clock::now_s};
 
 use super::{
@@ -61,7 +63,14 @@ impl Tenant {
             group: id.clone(),
             ..Default::default()
         };
-        let created = admin.users().create(request).await.unwrap().into_inner().user.unwrap();
+        let created = admin
+            .users()
+            .create(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .user
+            .unwrap();
         let caller_name = format!("{group}-etl");
         let allow = vec![format!("{id}/{resource}")];
         let request = CreateCallerRequest {
@@ -70,23 +79,62 @@ impl Tenant {
             customer: customer.into(),
             ..Default::default()
         };
-        let caller = admin.callers().create(request).await.unwrap().into_inner().caller.unwrap();
-        let request = CreateTokenRequest { group: id.clone(), ..Default::default() };
-        let token = admin.tokens().create(request).await.unwrap().into_inner().info.unwrap().id;
-        let request = GetCustomerRequest { customer: customer.into() };
+        let caller = admin
+            .callers()
+            .create(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .caller
+            .unwrap();
+        let request = CreateTokenRequest {
+            group: id.clone(),
+            ..Default::default()
+        };
+        let token = admin
+            .tokens()
+            .create(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .info
+            .unwrap()
+            .id;
+        let request = GetCustomerRequest {
+            customer: customer.into(),
+        };
         let owner = admin.customers().get(request).await.unwrap().into_inner();
         let url = format!("https://localhost:9/{group}");
-        let request = CreateWebhookRequest { url, customer: customer.into(), ..Default::default() };
-        let webhook = admin.webhooks().create(request).await.unwrap().into_inner().webhook.unwrap().id;
+        let request = CreateWebhookRequest {
+            url,
+            customer: customer.into(),
+            ..Default::default()
+        };
+        let webhook = admin
+            .webhooks()
+            .create(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .webhook
+            .unwrap()
+            .id;
         record_event(gateway, site.group, 0).await;
 
-        let key = ResourceKey { group: site.group, resource: resource.parse().unwrap() };
+        let key = ResourceKey {
+            group: site.group,
+            resource: resource.parse().unwrap(),
+        };
         let meters = SessionMeters::for_group(group.into());
         let from = "127.0.0.1:9".parse().unwrap();
         let session = gateway.context.sessions.begin(&key, &meters, from, [7; 16]);
         // Give the traffic history an edge and a failure that name the resource.
         let failed = SessionOutcome::NotOpened(SessionFailure::NoAgent);
-        gateway.context.sessions.begin(&key, &meters, from, [8; 16]).end(failed, resource.clone());
+        gateway
+            .context
+            .sessions
+            .begin(&key, &meters, from, [8; 16])
+            .end(failed, resource.clone());
         gateway.context.sessions.sample_traffic(now_s(), |_| true);
         let number = format!("{}@{}", session.id(), gateway.context.gateway);
         let label = format!("{customer}/{group}");
@@ -120,7 +168,16 @@ impl Tenant {
 
     /// Returns strings that must never appear in a response to another tenant.
     fn private_strings(&self) -> Vec<&str> {
-        let TenantNames { group, agent, resource, token, user, caller, webhook, .. } = &self.ids;
+        let TenantNames {
+            group,
+            agent,
+            resource,
+            token,
+            user,
+            caller,
+            webhook,
+            ..
+        } = &self.ids;
         let (_, name) = self.names.group.split_once('/').unwrap();
         vec![group, agent, resource, token, user, caller, webhook, name]
     }
@@ -129,11 +186,19 @@ impl Tenant {
     async fn dump_state(&self, store: &Store) -> String {
         let mut tokens = store.tokens().list().await.unwrap();
         tokens.retain(|token| token.group == self.site.group);
-        let own = (store.agents().list_in_group(self.site.group).await.unwrap(), tokens);
+        let own = (
+            store.agents().list_in_group(self.site.group).await.unwrap(),
+            tokens,
+        );
         let all = (
             store.customers().list().await.unwrap(),
             store.groups().list().await.unwrap(),
-            store.group_states().load(self.site.group, &Default::default()).await.unwrap().config,
+            store
+                .group_states()
+                .load(self.site.group, &Default::default())
+                .await
+                .unwrap()
+                .config,
             store
                 .webhooks()
                 .list()
@@ -162,7 +227,10 @@ fn nonexistent_names(names: &TenantNames) -> TenantNames {
         agent: pick(AgentId::from_random(99).to_string(), "nobody"),
         resource: "nothing".into(),
         token: TokenId::from_random(99).to_string(),
-        user: pick(UserId::from_random(99).to_string(), "nowhere/nothing/nobody"),
+        user: pick(
+            UserId::from_random(99).to_string(),
+            "nowhere/nothing/nobody",
+        ),
         caller: pick(CallerId::from_random(99).to_string(), "nowhere/nobody"),
         webhook: WebhookId::from_random(99).to_string(),
         session: format!("99{}", names.session.trim_start_matches(|c| c != '@')),
@@ -171,21 +239,45 @@ fn nonexistent_names(names: &TenantNames) -> TenantNames {
 
 /// Builds a request for `method` that refers to the records in `names`.
 fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
-    let TenantNames { customer, group, agent, resource, token, user, caller, session, webhook } =
-        names.clone();
+    let TenantNames {
+        customer,
+        group,
+        agent,
+        resource,
+        token,
+        user,
+        caller,
+        session,
+        webhook,
+    } = names.clone();
     let display_name = Some("Changed".to_owned());
     match method {
         // A name that is not in use.
-        "Customers/Create" => {
-            CreateCustomerRequest { name: format!("{customer}-2"), ..Default::default() }.encode_to_vec()
+        "Customers/Create" => CreateCustomerRequest {
+            name: format!("{customer}-2"),
+            ..Default::default()
         }
+        .encode_to_vec(),
         "Customers/List" => ListCustomersRequest::default().encode_to_vec(),
         "Customers/Get" => GetCustomerRequest { customer }.encode_to_vec(),
-        "Customers/Update" => {
-            UpdateCustomerRequest { customer, display_name, ..Default::default() }.encode_to_vec()
+        "Customers/Update" => UpdateCustomerRequest {
+            customer,
+            display_name,
+            ..Default::default()
         }
-        "Groups/Update" => UpdateGroupRequest { group, display_name, ..Default::default() }.encode_to_vec(),
-        "Agents/Update" => UpdateAgentRequest { agent, display_name, ..Default::default() }.encode_to_vec(),
+        .encode_to_vec(),
+        "Groups/Update" => UpdateGroupRequest {
+            group,
+            display_name,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Agents/Update" => UpdateAgentRequest {
+            agent,
+            display_name,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Customers/Delete" => DeleteCustomerRequest { customer }.encode_to_vec(),
         "Groups/Create" => CreateGroupRequest {
             name: "second".into(),
@@ -193,140 +285,314 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
             ..Default::default()
         }
         .encode_to_vec(),
-        "Groups/List" => ListGroupsRequest { customer, ..Default::default() }.encode_to_vec(),
+        "Groups/List" => ListGroupsRequest {
+            customer,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Groups/Get" => GetGroupRequest { group }.encode_to_vec(),
         "Groups/Delete" => DeleteGroupRequest { group, force: true }.encode_to_vec(),
         "Groups/GetStatus" => GetGroupStatusRequest { group }.encode_to_vec(),
-        "Groups/Recover" => RecoverGroupRequest { group, ..Default::default() }.encode_to_vec(),
-        "Groups/Rebalance" => RebalanceGroupRequest { group, dry_run: false }.encode_to_vec(),
-        "Agents/List" => ListAgentsRequest { group, ..Default::default() }.encode_to_vec(),
-        "Agents/Get" => GetAgentRequest { agent }.encode_to_vec(),
-        "Agents/SetAdminState" => {
-            SetAgentAdminStateRequest { agent, admin_state: AdminState::Draining.into(), force: true }
-                .encode_to_vec()
+        "Groups/Recover" => RecoverGroupRequest {
+            group,
+            ..Default::default()
         }
+        .encode_to_vec(),
+        "Groups/Rebalance" => RebalanceGroupRequest {
+            group,
+            dry_run: false,
+        }
+        .encode_to_vec(),
+        "Agents/List" => ListAgentsRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Agents/Get" => GetAgentRequest { agent }.encode_to_vec(),
+        "Agents/SetAdminState" => SetAgentAdminStateRequest {
+            agent,
+            admin_state: AdminState::Draining.into(),
+            force: true,
+        }
+        .encode_to_vec(),
         "Agents/SetWeight" => SetAgentWeightRequest { agent, weight: 7 }.encode_to_vec(),
         "Agents/SetTier" => SetAgentTierRequest { agent, tier: 1 }.encode_to_vec(),
-        "Agents/GetLog" => GetAgentLogRequest { agent, ..Default::default() }.encode_to_vec(),
+        "Agents/GetLog" => GetAgentLogRequest {
+            agent,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         // Only stop a drill, since starting one on a group's only agent is rejected.
-        "Agents/Drill" => DrillAgentRequest { agent, duration: None, disconnect: false }.encode_to_vec(),
+        "Agents/Drill" => DrillAgentRequest {
+            agent,
+            duration: None,
+            disconnect: false,
+        }
+        .encode_to_vec(),
         "Agents/Approve" => ApproveAgentRequest { agent }.encode_to_vec(),
         "Agents/ClearClone" => ClearAgentCloneRequest { agent }.encode_to_vec(),
         "Agents/Revoke" => RevokeAgentRequest { agent, force: true }.encode_to_vec(),
         "Resources/Create" => {
             let target = "evil.corp:1".into();
-            CreateResourceRequest { group, name: "second".into(), target, ..Default::default() }
-                .encode_to_vec()
+            CreateResourceRequest {
+                group,
+                name: "second".into(),
+                target,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
-        "Resources/List" => ListResourcesRequest { group, ..Default::default() }.encode_to_vec(),
-        "Resources/Get" => GetResourceRequest { group, name: resource }.encode_to_vec(),
+        "Resources/List" => ListResourcesRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Resources/Get" => GetResourceRequest {
+            group,
+            name: resource,
+        }
+        .encode_to_vec(),
         "Resources/Update" => {
             let description = Some("changed".into());
-            UpdateResourceRequest { group, name: resource, description, ..Default::default() }.encode_to_vec()
+            UpdateResourceRequest {
+                group,
+                name: resource,
+                description,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
-        "Resources/Delete" => {
-            DeleteResourceRequest { group, name: resource, expected_revision: None }.encode_to_vec()
+        "Resources/Delete" => DeleteResourceRequest {
+            group,
+            name: resource,
+            expected_revision: None,
         }
-        "Resources/Test" => TestResourceRequest { group, name: resource }.encode_to_vec(),
-        "Tokens/Create" => CreateTokenRequest { group, ..Default::default() }.encode_to_vec(),
-        "Tokens/List" => ListTokensRequest { group, ..Default::default() }.encode_to_vec(),
+        .encode_to_vec(),
+        "Resources/Test" => TestResourceRequest {
+            group,
+            name: resource,
+        }
+        .encode_to_vec(),
+        "Tokens/Create" => CreateTokenRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Tokens/List" => ListTokensRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Tokens/Rotate" => RotateTokensRequest { group }.encode_to_vec(),
         "Tokens/Revoke" => RevokeTokenRequest { id: token }.encode_to_vec(),
-        "Config/Get" => GetConfigRequest { group, revision: None }.encode_to_vec(),
+        "Config/Get" => GetConfigRequest {
+            group,
+            revision: None,
+        }
+        .encode_to_vec(),
         "Config/Set" => {
             // The resource keeps its port, which the other gateway could otherwise bind before the rollback.
             let document = format!("resources: {{'{resource}': {{target: 'evil.corp:1'}}}}");
-            SetConfigRequest { group, document, expected_revision: None }.encode_to_vec()
+            SetConfigRequest {
+                group,
+                document,
+                expected_revision: None,
+            }
+            .encode_to_vec()
         }
-        "Config/Validate" => {
-            ValidateConfigRequest { group, document: "resources: {}".into() }.encode_to_vec()
+        "Config/Validate" => ValidateConfigRequest {
+            group,
+            document: "resources: {}".into(),
         }
-        "Traffic/GetOverview" => GetOverviewRequest { customer, ..Default::default() }.encode_to_vec(),
-        "Traffic/GetGroup" => GetGroupTrafficRequest { group, ..Default::default() }.encode_to_vec(),
+        .encode_to_vec(),
+        "Traffic/GetOverview" => GetOverviewRequest {
+            customer,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Traffic/GetGroup" => GetGroupTrafficRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Traffic/GetTopology" => GetTopologyRequest { group }.encode_to_vec(),
         "Traffic/GetCurrent" => GetCurrentTrafficRequest {}.encode_to_vec(),
         "Gateways/List" => ListGatewaysRequest {}.encode_to_vec(),
         "Config/GetHistory" => GetConfigHistoryRequest { group, limit: 0 }.encode_to_vec(),
-        "Config/Rollback" => {
-            RollbackConfigRequest { group, revision: 1, expected_revision: None }.encode_to_vec()
+        "Config/Rollback" => RollbackConfigRequest {
+            group,
+            revision: 1,
+            expected_revision: None,
         }
+        .encode_to_vec(),
         "Config/Apply" => {
-            let group = if group.starts_with(GroupId::PREFIX) { "zulu/annex".to_owned() } else { group };
-            let document =
-                format!("groups: {{'{group}': {{resources: {{third: {{target: 'evil.corp:1'}}}}}}}}");
-            ApplyRequest { document, ..Default::default() }.encode_to_vec()
+            let group = if group.starts_with(GroupId::PREFIX) {
+                "zulu/annex".to_owned()
+            } else {
+                group
+            };
+            let document = format!(
+                "groups: {{'{group}': {{resources: {{third: {{target: 'evil.corp:1'}}}}}}}}"
+            );
+            ApplyRequest {
+                document,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
-        "Sessions/List" => {
-            ListSessionsRequest { group, include_closed: true, ..Default::default() }.encode_to_vec()
+        "Sessions/List" => ListSessionsRequest {
+            group,
+            include_closed: true,
+            ..Default::default()
         }
+        .encode_to_vec(),
         "Sessions/Get" => GetSessionRequest { id: session }.encode_to_vec(),
         "Sessions/Terminate" => TerminateSessionRequest { id: session }.encode_to_vec(),
-        "Sessions/BatchTerminate" => {
-            BatchTerminateSessionsRequest { group, ..Default::default() }.encode_to_vec()
+        "Sessions/BatchTerminate" => BatchTerminateSessionsRequest {
+            group,
+            ..Default::default()
         }
-        "Locks/Create" => {
-            CreateLockRequest { kind: LockKind::Caller.into(), target: caller, ..Default::default() }
-                .encode_to_vec()
+        .encode_to_vec(),
+        "Locks/Create" => CreateLockRequest {
+            kind: LockKind::Caller.into(),
+            target: caller,
+            ..Default::default()
         }
+        .encode_to_vec(),
         "Locks/List" => ListLocksRequest::default().encode_to_vec(),
-        "Locks/Delete" => DeleteLockRequest { kind: LockKind::Caller.into(), target: caller }.encode_to_vec(),
+        "Locks/Delete" => DeleteLockRequest {
+            kind: LockKind::Caller.into(),
+            target: caller,
+        }
+        .encode_to_vec(),
         "Users/Create" => {
             let name = "eve".into();
             let role = v1::UserRole::Admin.into();
-            CreateUserRequest { name, role, group: non_empty_or(group, "-"), ..Default::default() }
-                .encode_to_vec()
+            CreateUserRequest {
+                name,
+                role,
+                group: non_empty_or(group, "-"),
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
         "Users/List" => ListUsersRequest::default().encode_to_vec(),
         "Users/Get" => GetUserRequest { user }.encode_to_vec(),
-        "Users/Renew" => RenewUserRequest { user, ..Default::default() }.encode_to_vec(),
-        "Users/Delete" => DeleteUserRequest { user, revoke_tokens: true }.encode_to_vec(),
+        "Users/Renew" => RenewUserRequest {
+            user,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Users/Delete" => DeleteUserRequest {
+            user,
+            revoke_tokens: true,
+        }
+        .encode_to_vec(),
         "Users/Whoami" => WhoamiRequest {}.encode_to_vec(),
         "Users/SignOut" => SignOutRequest {}.encode_to_vec(),
         "Callers/Create" => {
             let allow = vec![format!("{group}/{resource}")];
-            CreateCallerRequest { name: "eve".into(), allow, ..Default::default() }.encode_to_vec()
+            CreateCallerRequest {
+                name: "eve".into(),
+                allow,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
         "Callers/List" => ListCallersRequest::default().encode_to_vec(),
         "Callers/Get" => GetCallerRequest { caller }.encode_to_vec(),
-        "Callers/Update" => {
-            UpdateCallerRequest { caller, allow: vec![format!("{group}/{resource}")] }.encode_to_vec()
+        "Callers/Update" => UpdateCallerRequest {
+            caller,
+            allow: vec![format!("{group}/{resource}")],
         }
+        .encode_to_vec(),
         "Callers/Rotate" => RotateCallerRequest { caller, ttl: None }.encode_to_vec(),
         "Callers/Delete" => DeleteCallerRequest { caller }.encode_to_vec(),
         "Secrets/Set" => {
-            let policy = SecretPolicy::from_json(br#"{"for":["db:5432"],"use":["database"]}"#).unwrap();
+            let policy =
+                SecretPolicy::from_json(br#"{"for":["db:5432"],"use":["database"]}"#).unwrap();
             // Only an agent can detect that the secret was sealed for another group.
-            let sealed_value = site_public_key().seal("any/password", b"value", &policy).unwrap();
-            SetSecretRequest { group, name: "password".into(), sealed_value }.encode_to_vec()
+            let sealed_value = site_public_key()
+                .seal("any/password", b"value", &policy)
+                .unwrap();
+            SetSecretRequest {
+                group,
+                name: "password".into(),
+                sealed_value,
+            }
+            .encode_to_vec()
         }
         "Secrets/List" => ListSecretsRequest { group }.encode_to_vec(),
-        "Secrets/Delete" => DeleteSecretRequest { group, name: "password".into() }.encode_to_vec(),
+        "Secrets/Delete" => DeleteSecretRequest {
+            group,
+            name: "password".into(),
+        }
+        .encode_to_vec(),
         "Notifications/List" => ListReceiversRequest {}.encode_to_vec(),
-        "Notifications/Test" => TestReceiverRequest { receiver: "ops".into() }.encode_to_vec(),
+        "Notifications/Test" => TestReceiverRequest {
+            receiver: "ops".into(),
+        }
+        .encode_to_vec(),
         "Webhooks/Create" => {
             let url = "https://localhost:9/".into();
             let customer = non_empty_or(customer, "-");
-            CreateWebhookRequest { url, customer, ..Default::default() }.encode_to_vec()
+            CreateWebhookRequest {
+                url,
+                customer,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
-        "Webhooks/List" => ListWebhooksRequest { customer, ..Default::default() }.encode_to_vec(),
+        "Webhooks/List" => ListWebhooksRequest {
+            customer,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Webhooks/Get" => GetWebhookRequest { webhook }.encode_to_vec(),
-        "Webhooks/Update" => {
-            UpdateWebhookRequest { webhook, paused: Some(true), ..Default::default() }.encode_to_vec()
+        "Webhooks/Update" => UpdateWebhookRequest {
+            webhook,
+            paused: Some(true),
+            ..Default::default()
         }
+        .encode_to_vec(),
         "Webhooks/Delete" => DeleteWebhookRequest { webhook }.encode_to_vec(),
-        "Webhooks/Rotate" => RotateWebhookRequest { webhook, overlap: None }.encode_to_vec(),
+        "Webhooks/Rotate" => RotateWebhookRequest {
+            webhook,
+            overlap: None,
+        }
+        .encode_to_vec(),
         "Webhooks/Test" => TestWebhookRequest { webhook }.encode_to_vec(),
-        "Webhooks/ListDeliveries" => ListDeliveriesRequest { webhook, ..Default::default() }.encode_to_vec(),
-        "Webhooks/RetryDelivery" => RetryDeliveryRequest { webhook, event: "none".into() }.encode_to_vec(),
-        "LifecycleEvents/List" => ListLifecycleEventsRequest { group, ..Default::default() }.encode_to_vec(),
-        "Audit/List" => ListAuditRequest { group, ..Default::default() }.encode_to_vec(),
+        "Webhooks/ListDeliveries" => ListDeliveriesRequest {
+            webhook,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Webhooks/RetryDelivery" => RetryDeliveryRequest {
+            webhook,
+            event: "none".into(),
+        }
+        .encode_to_vec(),
+        "LifecycleEvents/List" => ListLifecycleEventsRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Audit/List" => ListAuditRequest {
+            group,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         _ => panic!("add a request for {method} that refers to another tenant's records"),
     }
 }
 
 /// Avoids an empty name in fields where it would mean the user's own customer or group.
 fn non_empty_or(text: String, other: &str) -> String {
-    if text.is_empty() { other.to_owned() } else { text }
+    if text.is_empty() {
+        other.to_owned()
+    } else {
+        text
+    }
 }
 
 async fn create_user(gateway: &TestGateway, role: UserRole, customer: &str, group: &str) -> String {
@@ -339,7 +605,14 @@ async fn create_user(gateway: &TestGateway, role: UserRole, customer: &str, grou
         group: group.into(),
         ttl: None,
     };
-    gateway.admin().users().create(request).await.unwrap().into_inner().token
+    gateway
+        .admin()
+        .users()
+        .create(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .token
 }
 
 #[tokio::test]
@@ -365,22 +638,36 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
         remote
             .admin()
             .customers()
-            .create(CreateCustomerRequest { name: customer.into(), ..Default::default() })
+            .create(CreateCustomerRequest {
+                name: customer.into(),
+                ..Default::default()
+            })
             .await
             .unwrap();
     }
     let _own = Tenant::new(&remote, "acme", "site").await;
     let sibling = Tenant::new(&remote, "acme", "annex").await;
     let other_customer = Tenant::new(&remote, "zulu", "vault").await;
-    let mut users =
-        vec![(create_user(&remote, UserRole::Admin, "", "acme/site").await, vec![&sibling, &other_customer])];
+    let mut users = vec![(
+        create_user(&remote, UserRole::Admin, "", "acme/site").await,
+        vec![&sibling, &other_customer],
+    )];
     for role in UserRole::ALL {
-        users.push((create_user(&remote, role, "acme", "").await, vec![&other_customer]));
+        users.push((
+            create_user(&remote, role, "acme", "").await,
+            vec![&other_customer],
+        ));
     }
     // Use each token once before the failing requests begin.
     for (token, _) in &users {
         for gateway in [&remote, &local] {
-            assert_eq!(transport.call(gateway, token, "Groups/List", Vec::new()).await.reason, "");
+            assert_eq!(
+                transport
+                    .call(gateway, token, "Groups/List", Vec::new())
+                    .await
+                    .reason,
+                ""
+            );
         }
     }
     let before = [
@@ -390,30 +677,50 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
 
     // Runs before the names were used in calls, since the audit would then contain them.
     for gateway in [&remote, &local] {
-        for ((token, outside), spec) in
-            users.iter().flat_map(|user| METHODS.iter().map(move |spec| (user, spec)))
+        for ((token, outside), spec) in users
+            .iter()
+            .flat_map(|user| METHODS.iter().map(move |spec| (user, spec)))
         {
             let all = transport
-                .call(gateway, token, spec.method, build_request(spec.method, &TenantNames::default()))
+                .call(
+                    gateway,
+                    token,
+                    spec.method,
+                    build_request(spec.method, &TenantNames::default()),
+                )
                 .await;
             for secret in outside.iter().flat_map(|tenant| tenant.private_strings()) {
-                assert!(!all.text.contains(secret), "{} leaks `{secret}`: {all:?}", spec.method);
+                assert!(
+                    !all.text.contains(secret),
+                    "{} leaks `{secret}`: {all:?}",
+                    spec.method
+                );
             }
         }
     }
     for gateway in [&remote, &local] {
         for (token, outside) in &users {
-            for (tenant, spec) in
-                outside.iter().flat_map(|tenant| METHODS.iter().map(move |spec| (tenant, spec)))
+            for (tenant, spec) in outside
+                .iter()
+                .flat_map(|tenant| METHODS.iter().map(move |spec| (tenant, spec)))
             {
                 let call = |names: &TenantNames| {
-                    transport.call(gateway, token, spec.method, build_request(spec.method, names))
+                    transport.call(
+                        gateway,
+                        token,
+                        spec.method,
+                        build_request(spec.method, names),
+                    )
                 };
                 for names in [&tenant.ids, &tenant.names] {
                     let nothing = nonexistent_names(names);
                     let response = call(names).await;
                     let expected = substitute_names(call(&nothing).await, &nothing, names);
-                    assert_eq!(response, expected, "{} reveals whether a record exists", spec.method);
+                    assert_eq!(
+                        response, expected,
+                        "{} reveals whether a record exists",
+                        spec.method
+                    );
                 }
             }
         }
@@ -426,11 +733,18 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
 
     // With the same requests, a user without a scope can do everything.
     let is_destructive = |method: &str| method.ends_with("/Delete") || method.ends_with("/Revoke");
-    let (last, first): (Vec<&str>, Vec<&str>) =
-        METHODS.iter().map(|spec| spec.method).partition(|method| is_destructive(method));
+    let (last, first): (Vec<&str>, Vec<&str>) = METHODS
+        .iter()
+        .map(|spec| spec.method)
+        .partition(|method| is_destructive(method));
     for method in first.into_iter().chain(last.into_iter().rev()) {
         let result = transport
-            .call(&remote, remote.admin_token(), method, build_request(method, &other_customer.names))
+            .call(
+                &remote,
+                remote.admin_token(),
+                method,
+                build_request(method, &other_customer.names),
+            )
             .await;
         // Expected errors: the customer still has a group, the group has quorum, no agent carries the session,
         // no receiver is configured, the webhook is on loopback, and it has no such delivery.
@@ -451,7 +765,11 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
 }
 
 /// Rewrites a response as if the request had contained the `other` names.
-fn substitute_names(response: RawResponse, typed: &TenantNames, other: &TenantNames) -> RawResponse {
+fn substitute_names(
+    response: RawResponse,
+    typed: &TenantNames,
+    other: &TenantNames,
+) -> RawResponse {
     let pairs = [
         (&typed.user, &other.user),
         (&typed.caller, &other.caller),
@@ -462,6 +780,8 @@ fn substitute_names(response: RawResponse, typed: &TenantNames, other: &TenantNa
         (&typed.session, &other.session),
         (&typed.webhook, &other.webhook),
     ];
-    let text = pairs.iter().fold(response.text, |text, (typed, other)| text.replace(*typed, other));
+    let text = pairs.iter().fold(response.text, |text, (typed, other)| {
+        text.replace(*typed, other)
+    });
     RawResponse { text, ..response }
 }

@@ -12,14 +12,22 @@ use super::{gateway::TestGateway, rest::send_rest};
 mod manual;
 
 async fn get(gateway: &TestGateway, path: &str) -> Value {
-    let (status, _, body) =
-        send_rest(gateway, gateway.admin_token(), &format!("GET /v1/{path}"), Value::Null).await;
+    let (status, _, body) = send_rest(
+        gateway,
+        gateway.admin_token(),
+        &format!("GET /v1/{path}"),
+        Value::Null,
+    )
+    .await;
     assert_eq!(status, 200, "{path}: {body}");
     body
 }
 
 async fn create_group(gateway: &TestGateway, name: &str) {
-    let request = CreateGroupRequest { name: name.into(), ..Default::default() };
+    let request = CreateGroupRequest {
+        name: name.into(),
+        ..Default::default()
+    };
     gateway.admin().groups().create(request).await.unwrap();
 }
 
@@ -29,17 +37,30 @@ async fn overview_pages_list_unhealthy_groups_first_on_any_gateway() {
     let local = remote.start_peer().await;
     let _site = remote.start_site("alpha").await;
     let update = json!({ "expected_agents": 1 });
-    assert_eq!(send_rest(&remote, remote.admin_token(), "PATCH /v1/groups/alpha", update).await.0, 200);
+    assert_eq!(
+        send_rest(
+            &remote,
+            remote.admin_token(),
+            "PATCH /v1/groups/alpha",
+            update
+        )
+        .await
+        .0,
+        200
+    );
     create_group(&remote, "beta").await;
     for gateway in [&remote, &local] {
         let first = get(gateway, "overview?page_size=1").await;
-        let counts =
-            ["total_size", "unhealthy_size", "agents", "online_agents"].map(|key| first[key].as_u64());
+        let counts = ["total_size", "unhealthy_size", "agents", "online_agents"]
+            .map(|key| first[key].as_u64());
         assert_eq!(counts, [2, 1, 1, 1].map(Some), "{first}");
         let token = first["next_page_token"].as_str().unwrap();
         let second = get(gateway, &format!("overview?page_size=1&page_token={token}")).await;
         let names = [&first, &second].map(|page| page["groups"][0]["group"]["name"].as_str());
-        assert_eq!((names, second["next_page_token"].as_str()), ([Some("beta"), Some("alpha")], Some("")));
+        assert_eq!(
+            (names, second["next_page_token"].as_str()),
+            ([Some("beta"), Some("alpha")], Some(""))
+        );
     }
 }
 
@@ -56,16 +77,42 @@ async fn responses_name_the_gateway_that_did_not_answer() {
         heartbeat_age_s: 0,
     };
     let id = silent.id.to_string();
-    for path in ["overview", "traffic", "groups/site/traffic", "groups/site/topology"] {
-        local.context.store.gateways().heartbeat(&silent).await.unwrap();
+    for path in [
+        "overview",
+        "traffic",
+        "groups/site/traffic",
+        "groups/site/topology",
+    ] {
+        local
+            .context
+            .store
+            .gateways()
+            .heartbeat(&silent)
+            .await
+            .unwrap();
         let unreachable = get(&local, path).await["unreachable"].take();
-        assert_eq!(unreachable, json!([{ "gateway": id, "message": "not connected" }]), "{path}");
+        assert_eq!(
+            unreachable,
+            json!([{ "gateway": id, "message": "not connected" }]),
+            "{path}"
+        );
     }
-    local.context.store.gateways().heartbeat(&silent).await.unwrap();
+    local
+        .context
+        .store
+        .gateways()
+        .heartbeat(&silent)
+        .await
+        .unwrap();
     let list = get(&local, "gateways").await;
     let state_of = |id: GatewayId| {
         let id = id.to_string();
-        let found = list["gateways"].as_array().unwrap().iter().find(|gateway| gateway["id"] == id).unwrap();
+        let found = list["gateways"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|gateway| gateway["id"] == id)
+            .unwrap();
         (found["state"].as_str().unwrap(), found["current"] == true)
     };
     assert_eq!(
@@ -79,14 +126,33 @@ async fn rejected_registration_token_is_one_failure_of_its_group() {
     let gateway = TestGateway::new().await;
     create_group(&gateway, "site").await;
     let token = gateway.create_registration_token("site", 0).await;
-    gateway.admin().tokens().rotate(RotateTokensRequest { group: "site".into() }).await.unwrap();
+    gateway
+        .admin()
+        .tokens()
+        .rotate(RotateTokensRequest {
+            group: "site".into(),
+        })
+        .await
+        .unwrap();
     for _ in 0..2 {
-        gateway.enroll_with_token(&token, "a", &PrivateKey::generate().unwrap()).await.unwrap_err();
+        gateway
+            .enroll_with_token(&token, "a", &PrivateKey::generate().unwrap())
+            .await
+            .unwrap_err();
     }
     gateway.context.sessions.sample_traffic(now_s(), |_| true);
     let failures = get(&gateway, "overview").await["failures"].take();
     let found = ["source", "group", "reason", "count"].map(|key| failures[0][key].clone());
-    assert_eq!(found, [json!("enrollment"), json!("site"), json!("token_rotated"), json!(2)], "{failures}");
+    assert_eq!(
+        found,
+        [
+            json!("enrollment"),
+            json!("site"),
+            json!("token_rotated"),
+            json!(2)
+        ],
+        "{failures}"
+    );
 }
 
 #[tokio::test]
@@ -99,11 +165,19 @@ async fn config_validation_reports_lines_and_changes_nothing() {
         // This port would be open to the network.
         ("{target: 'db:1', listen: '0.0.0.0:5000'}", Some(3)),
     ] {
-        let body =
-            json!({ "document": format!("resources:\n  web: {{target: 'web:80'}}\n  db: {resource}\n") });
-        let (status, _, found) =
-            send_rest(&gateway, gateway.admin_token(), "POST /v1/groups/site/config/validate", body).await;
-        assert_eq!((status, found["errors"][0]["line"].as_u64()), (200, line), "{found}");
+        let body = json!({ "document": format!("resources:\n  web: {{target: 'web:80'}}\n  db: {resource}\n") });
+        let (status, _, found) = send_rest(
+            &gateway,
+            gateway.admin_token(),
+            "POST /v1/groups/site/config/validate",
+            body,
+        )
+        .await;
+        assert_eq!(
+            (status, found["errors"][0]["line"].as_u64()),
+            (200, line),
+            "{found}"
+        );
     }
     assert!(site.authors().is_empty());
 }

@@ -33,39 +33,71 @@ impl Transport {
         if self == Self::Grpc {
             return gateway.call_grpc(token, method, message).await;
         }
-        let operation = OPERATIONS.iter().find(|operation| operation.name == method).unwrap();
+        let operation = OPERATIONS
+            .iter()
+            .find(|operation| operation.name == method)
+            .unwrap();
         let (path, body) = to_rest_request(operation, &message);
         // A stream of lifecycle events begins with the next event, not with the list.
         let is_watchable = operation.http_method.is_safe() && method != "LifecycleEvents/List";
         let json = if self == Self::Console && is_watchable {
-            EventStream::open(gateway, token, &[path.trim_start_matches("/v1/")]).await.next().await["body"]
+            EventStream::open(gateway, token, &[path.trim_start_matches("/v1/")])
+                .await
+                .next()
+                .await["body"]
                 .take()
         } else {
-            send_rest(gateway, token, &format!("{} {path}", operation.http_method), body).await.2
+            send_rest(
+                gateway,
+                token,
+                &format!("{} {path}", operation.http_method),
+                body,
+            )
+            .await
+            .2
         };
-        let reason = json["reason"].as_str().filter(|_| json["maybe_applied"].is_boolean());
-        RawResponse { reason: reason.unwrap_or_default().to_owned(), text: json.to_string() }
+        let reason = json["reason"]
+            .as_str()
+            .filter(|_| json["maybe_applied"].is_boolean());
+        RawResponse {
+            reason: reason.unwrap_or_default().to_owned(),
+            text: json.to_string(),
+        }
     }
 }
 
 /// Converts a request message to a REST path with its query, and a body.
 fn to_rest_request(operation: &RestOperation, message: &[u8]) -> (String, Value) {
     let message = DynamicMessage::decode(operation.input.clone(), message).unwrap();
-    let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
-    let mut fields = message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
+    let options = SerializeOptions::new()
+        .use_proto_field_name(true)
+        .skip_default_fields(false);
+    let mut fields = message
+        .serialize_with_options(serde_json::value::Serializer, &options)
+        .unwrap();
     // In REST, an unspecified enum, an empty list and an empty string are omitted.
-    let is_unspecified = |value: &Value| value.as_str().is_some_and(|text| text.ends_with("_UNSPECIFIED"));
+    let is_unspecified = |value: &Value| {
+        value
+            .as_str()
+            .is_some_and(|text| text.ends_with("_UNSPECIFIED"))
+    };
     fields
         .as_object_mut()
         .unwrap()
         .retain(|_, value| !is_unspecified(value) && !value.as_array().is_some_and(Vec::is_empty));
     fields.as_object_mut().unwrap().retain(|name, value| {
-        let has_presence = operation.input.get_field_by_name(name).unwrap().supports_presence();
+        let has_presence = operation
+            .input
+            .get_field_by_name(name)
+            .unwrap()
+            .supports_presence();
         value != "" || has_presence || operation.is_path_param(name)
     });
     let mut path = format!("{}?", operation.path);
     for (name, value) in fields.as_object().unwrap() {
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let text = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
         let text: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
         if operation.is_path_param(name) {
             path = path.replace(&format!("{{{name}}}"), &text);
@@ -73,5 +105,12 @@ fn to_rest_request(operation: &RestOperation, message: &[u8]) -> (String, Value)
             path += &format!("{name}={text}&");
         }
     }
-    (path, if operation.takes_body { fields } else { Value::Null })
+    (
+        path,
+        if operation.takes_body {
+            fields
+        } else {
+            Value::Null
+        },
+    )
 }

@@ -18,7 +18,10 @@ use super::{
     rest::send_rest,
 };
 
-async fn create_user(client: &TestClient, request: CreateUserRequest) -> Result<String, (Code, String)> {
+async fn create_user(
+    client: &TestClient,
+    request: CreateUserRequest,
+) -> Result<String, (Code, String)> {
     match client.users().create(request).await {
         Ok(created) => Ok(created.into_inner().token),
         Err(status) => {
@@ -31,7 +34,13 @@ async fn create_user(client: &TestClient, request: CreateUserRequest) -> Result<
 fn admin_user_request(name: &str, customer: &str, group: &str) -> CreateUserRequest {
     let name = name.into();
     let role = v1::UserRole::Admin.into();
-    CreateUserRequest { name, role, customer: customer.into(), group: group.into(), ttl: None }
+    CreateUserRequest {
+        name,
+        role,
+        customer: customer.into(),
+        group: group.into(),
+        ttl: None,
+    }
 }
 
 #[tokio::test]
@@ -41,32 +50,61 @@ async fn admin_manages_only_users_in_own_scope() {
     for customer in ["acme", "zulu"] {
         global_admin
             .customers()
-            .create(CreateCustomerRequest { name: customer.into(), ..Default::default() })
+            .create(CreateCustomerRequest {
+                name: customer.into(),
+                ..Default::default()
+            })
             .await
             .unwrap();
     }
     add_group(&global_admin, "site", "acme").await;
-    create_user(&global_admin, admin_user_request("zoe", "zulu", "")).await.unwrap();
-    let ann =
-        gateway.client(&create_user(&global_admin, admin_user_request("ann", "acme", "")).await.unwrap());
+    create_user(&global_admin, admin_user_request("zoe", "zulu", ""))
+        .await
+        .unwrap();
+    let ann = gateway.client(
+        &create_user(&global_admin, admin_user_request("ann", "acme", ""))
+            .await
+            .unwrap(),
+    );
 
     // Names only need to be unique in ann's scope, and new groups get ann's customer by default.
     for (name, group) in [("zoe", ""), ("bob", ""), ("bob", "site")] {
-        create_user(&ann, admin_user_request(name, "", group)).await.unwrap();
+        create_user(&ann, admin_user_request(name, "", group))
+            .await
+            .unwrap();
     }
-    let created = ann.groups().create(CreateGroupRequest { name: "new".into(), ..Default::default() }).await;
+    let created = ann
+        .groups()
+        .create(CreateGroupRequest {
+            name: "new".into(),
+            ..Default::default()
+        })
+        .await;
     assert_eq!(created.unwrap().into_inner().customer, "acme");
     let list_users = |client: &TestClient| {
         let mut users = client.users();
         async move {
-            let users = users.list(ListUsersRequest::default()).await.unwrap().into_inner().users;
-            users.into_iter().map(|user| (user.name, user.customer, user.group)).collect::<Vec<_>>()
+            let users = users
+                .list(ListUsersRequest::default())
+                .await
+                .unwrap()
+                .into_inner()
+                .users;
+            users
+                .into_iter()
+                .map(|user| (user.name, user.customer, user.group))
+                .collect::<Vec<_>>()
         }
     };
-    let of =
-        |name: &str, customer: &str, group: &str| (name.to_owned(), customer.to_owned(), group.to_owned());
-    let own =
-        [of("ann", "acme", ""), of("bob", "acme", ""), of("zoe", "acme", ""), of("bob", "", "acme/site")];
+    let of = |name: &str, customer: &str, group: &str| {
+        (name.to_owned(), customer.to_owned(), group.to_owned())
+    };
+    let own = [
+        of("ann", "acme", ""),
+        of("bob", "acme", ""),
+        of("zoe", "acme", ""),
+        of("bob", "", "acme/site"),
+    ];
     assert_eq!(list_users(&ann).await, own);
     assert_eq!(list_users(&global_admin).await.len(), own.len() + 2);
 
@@ -75,40 +113,75 @@ async fn admin_manages_only_users_in_own_scope() {
     for user in ["admin", "zulu/zoe"] {
         let unknown = ann
             .users()
-            .delete(DeleteUserRequest { user: user.into(), revoke_tokens: false })
+            .delete(DeleteUserRequest {
+                user: user.into(),
+                revoke_tokens: false,
+            })
             .await
             .unwrap_err();
         assert_eq!(code_and_reason(&unknown), (Code::NotFound, "unknown_user"));
     }
-    ann.users().delete(DeleteUserRequest { user: "bob".into(), revoke_tokens: false }).await.unwrap();
-    let again =
-        ann.users().delete(DeleteUserRequest { user: "bob".into(), revoke_tokens: false }).await.unwrap_err();
+    ann.users()
+        .delete(DeleteUserRequest {
+            user: "bob".into(),
+            revoke_tokens: false,
+        })
+        .await
+        .unwrap();
+    let again = ann
+        .users()
+        .delete(DeleteUserRequest {
+            user: "bob".into(),
+            revoke_tokens: false,
+        })
+        .await
+        .unwrap_err();
     assert_eq!(code_and_reason(&again), (Code::NotFound, "unknown_user"));
     ann.users()
-        .delete(DeleteUserRequest { user: "acme/site/bob".into(), revoke_tokens: false })
+        .delete(DeleteUserRequest {
+            user: "acme/site/bob".into(),
+            revoke_tokens: false,
+        })
         .await
         .unwrap();
 
     // A group without a customer may have a customer's name.
     add_group(&global_admin, "zulu", "").await;
-    create_user(&global_admin, admin_user_request("zoe", "", "zulu")).await.unwrap();
+    create_user(&global_admin, admin_user_request("zoe", "", "zulu"))
+        .await
+        .unwrap();
     let two = global_admin
         .users()
-        .delete(DeleteUserRequest { user: "zulu/zoe".into(), revoke_tokens: false })
+        .delete(DeleteUserRequest {
+            user: "zulu/zoe".into(),
+            revoke_tokens: false,
+        })
         .await
         .unwrap_err();
-    assert_eq!(code_and_reason(&two), (Code::InvalidArgument, "ambiguous_user"));
+    assert_eq!(
+        code_and_reason(&two),
+        (Code::InvalidArgument, "ambiguous_user")
+    );
 }
 
 #[tokio::test]
 async fn user_cannot_lengthen_own_token() {
     let gateway = TestGateway::new().await;
-    let request = CreateUserRequest { ttl: Some(time::seconds(60)), ..admin_user_request("ann", "", "") };
+    let request = CreateUserRequest {
+        ttl: Some(time::seconds(60)),
+        ..admin_user_request("ann", "", "")
+    };
     let ann = gateway.client(&create_user(&gateway.admin(), request).await.unwrap());
-    let renewal =
-        |ttl_s| RenewUserRequest { user: "ann".into(), ttl: Some(time::seconds(ttl_s)), overlap: None };
+    let renewal = |ttl_s| RenewUserRequest {
+        user: "ann".into(),
+        ttl: Some(time::seconds(ttl_s)),
+        overlap: None,
+    };
     for ttl_s in [0, 61] {
-        assert_eq!(ann.users().renew(renewal(ttl_s)).await.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(
+            ann.users().renew(renewal(ttl_s)).await.unwrap_err().code(),
+            Code::InvalidArgument
+        );
     }
     ann.users().renew(renewal(60)).await.unwrap();
     gateway.admin().users().renew(renewal(0)).await.unwrap();
@@ -120,30 +193,47 @@ async fn renewed_token_stays_valid_only_during_overlap() {
     let admin = gateway.admin();
     let token = create_user(
         &admin,
-        CreateUserRequest { ttl: Some(time::seconds(3_600)), ..admin_user_request("ann", "", "") },
+        CreateUserRequest {
+            ttl: Some(time::seconds(3_600)),
+            ..admin_user_request("ann", "", "")
+        },
     )
     .await
     .unwrap();
     let groups = async |token: &str| {
-        let listed = gateway.client(token).groups().list(ListGroupsRequest::default()).await;
-        listed
-            .map(drop)
-            .map_err(|status| (code_and_reason(&status).1.to_owned(), status.message().to_owned()))
+        let listed = gateway
+            .client(token)
+            .groups()
+            .list(ListGroupsRequest::default())
+            .await;
+        listed.map(drop).map_err(|status| {
+            (
+                code_and_reason(&status).1.to_owned(),
+                status.message().to_owned(),
+            )
+        })
     };
     groups(&token).await.unwrap();
     let renew = async |overlap_s| {
-        let request =
-            RenewUserRequest { user: "ann".into(), ttl: None, overlap: Some(time::seconds(overlap_s)) };
+        let request = RenewUserRequest {
+            user: "ann".into(),
+            ttl: None,
+            overlap: Some(time::seconds(overlap_s)),
+        };
         admin.users().renew(request).await.unwrap().into_inner()
     };
     let second = renew(60).await;
     let list_users = second.user.unwrap();
-    let left = |expires| (time::to_millis(expires) / 1_000).saturating_sub(warren_store::clock::now_s());
+    let left =
+        |expires| (time::to_millis(expires) / 1_000).saturating_sub(warren_store::clock::now_s());
     assert!(
         (3_500..=3_600).contains(&left(list_users.expire_time)),
         "the lifetime is unchanged: {list_users:?}"
     );
-    assert!((1..=60).contains(&left(list_users.previous_token_expire_time)), "{list_users:?}");
+    assert!(
+        (1..=60).contains(&left(list_users.previous_token_expire_time)),
+        "{list_users:?}"
+    );
     for good in [&token, &second.token] {
         groups(good).await.unwrap();
     }
@@ -155,15 +245,33 @@ async fn renewed_token_stays_valid_only_during_overlap() {
         ("token_expired", "the token for user `ann` has expired")
     );
     assert_eq!(groups(&token).await.unwrap_err().0, "invalid_token");
-    let failed = ListAuditRequest { failed: true, ..newest_audit_entries(9) };
-    let failed = admin.audit().list(failed).await.unwrap().into_inner().entries;
-    let reported: Vec<_> =
-        failed.iter().map(|entry| [&*entry.actor, &entry.action, &entry.outcome]).collect();
+    let failed = ListAuditRequest {
+        failed: true,
+        ..newest_audit_entries(9)
+    };
+    let failed = admin
+        .audit()
+        .list(failed)
+        .await
+        .unwrap()
+        .into_inner()
+        .entries;
+    let reported: Vec<_> = failed
+        .iter()
+        .map(|entry| [&*entry.actor, &entry.action, &entry.outcome])
+        .collect();
     assert_eq!(
         reported,
-        [["(anonymous)", "users.sign-in", "invalid token"], ["ann", "groups.list", "token expired"]]
+        [
+            ["(anonymous)", "users.sign-in", "invalid token"],
+            ["ann", "groups.list", "token expired"]
+        ]
     );
-    let long = RenewUserRequest { user: "ann".into(), ttl: None, overlap: Some(time::seconds(31 * 86_400)) };
+    let long = RenewUserRequest {
+        user: "ann".into(),
+        ttl: None,
+        overlap: Some(time::seconds(31 * 86_400)),
+    };
     assert_eq!(
         code_and_reason(&admin.users().renew(long).await.unwrap_err()),
         (Code::InvalidArgument, "invalid")
@@ -192,34 +300,74 @@ async fn sso_session_expires_and_cannot_be_renewed() {
             previous_token: None,
             creator: None,
         };
-        gateway.context.store.console_sessions().start_with_sso(&sso_user).await.unwrap();
+        gateway
+            .context
+            .store
+            .console_sessions()
+            .start_with_sso(&sso_user)
+            .await
+            .unwrap();
         gateway.client(&token)
     };
     let inside = sign_in(1, now_s + 3_600).await;
     let ended = sign_in(2, now_s).await;
-    inside.groups().list(ListGroupsRequest::default()).await.unwrap();
+    inside
+        .groups()
+        .list(ListGroupsRequest::default())
+        .await
+        .unwrap();
     let rejected = create_user(&inside, admin_user_request("eve", "", "")).await;
-    assert_eq!(rejected, Err((Code::PermissionDenied, "permission_denied".into())));
-    let audit = gateway.admin().audit().list(newest_audit_entries(1)).await.unwrap().into_inner();
+    assert_eq!(
+        rejected,
+        Err((Code::PermissionDenied, "permission_denied".into()))
+    );
+    let audit = gateway
+        .admin()
+        .audit()
+        .list(newest_audit_entries(1))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(audit.entries[0].actor, "login.example:p1");
-    let late = ended.groups().list(ListGroupsRequest::default()).await.unwrap_err();
-    assert_eq!(code_and_reason(&late), (Code::Unauthenticated, "token_expired"));
-    let renew = RenewUserRequest { user: "login.example:p1".into(), ..Default::default() };
+    let late = ended
+        .groups()
+        .list(ListGroupsRequest::default())
+        .await
+        .unwrap_err();
+    assert_eq!(
+        code_and_reason(&late),
+        (Code::Unauthenticated, "token_expired")
+    );
+    let renew = RenewUserRequest {
+        user: "login.example:p1".into(),
+        ..Default::default()
+    };
     let renewed = gateway.admin().users().renew(renew).await.unwrap_err();
-    assert_eq!(code_and_reason(&renewed), (Code::FailedPrecondition, "sso_user"));
+    assert_eq!(
+        code_and_reason(&renewed),
+        (Code::FailedPrecondition, "sso_user")
+    );
 }
 
 #[tokio::test]
 async fn api_token_is_exchanged_for_a_session_that_signing_out_revokes() {
     let gateway = TestGateway::new().await;
-    let send =
-        async |token: &str, request: &str| send_rest(&gateway, token, request, serde_json::Value::Null).await;
+    let send = async |token: &str, request: &str| {
+        send_rest(&gateway, token, request, serde_json::Value::Null).await
+    };
     assert_eq!(send("wrn_guess", "POST /console/session").await.0, 401);
     let (_, _, started) = send(gateway.admin_token(), "POST /console/session").await;
     let session = started["token"].as_str().unwrap();
     let (_, _, me) = send(session, "GET /v1/whoami").await;
-    assert!(me["user"]["role"] == "admin" && me["token_expire_time"].is_string(), "{me}");
-    assert_eq!(send(session, "POST /console/session").await.0, 403, "a session cannot extend itself");
+    assert!(
+        me["user"]["role"] == "admin" && me["token_expire_time"].is_string(),
+        "{me}"
+    );
+    assert_eq!(
+        send(session, "POST /console/session").await.0,
+        403,
+        "a session cannot extend itself"
+    );
     for token in [session, gateway.admin_token()] {
         assert_eq!(send(token, "DELETE /v1/auth/session").await.0, 204);
     }
@@ -231,9 +379,17 @@ async fn api_token_is_exchanged_for_a_session_that_signing_out_revokes() {
 async fn console_sign_ins_are_rate_limited_per_user() {
     let gateway = TestGateway::new().await;
     let request = serde_json::json!({ "name": "vic", "role": "viewer" });
-    let (_, _, created) = send_rest(&gateway, gateway.admin_token(), "POST /v1/users", request).await;
+    let (_, _, created) =
+        send_rest(&gateway, gateway.admin_token(), "POST /v1/users", request).await;
     let sign_in = async |token: &str| {
-        send_rest(&gateway, token, "POST /console/session", serde_json::Value::Null).await.0
+        send_rest(
+            &gateway,
+            token,
+            "POST /console/session",
+            serde_json::Value::Null,
+        )
+        .await
+        .0
     };
     let mut statuses = Vec::new();
     while statuses.last() != Some(&429) && statuses.len() < 300 {

@@ -8,20 +8,45 @@ use super::{events::EventStream, gateway::TestGateway, rest::send_rest};
 
 /// Records an event with the subject `GROUP VERSION`. `version` is the number of the group's earlier events.
 pub(super) async fn record_event(gateway: &TestGateway, group: GroupId, version: u64) {
-    let event =
-        NewEvent { kind: "warren.resource.up", subject: format!("{group} {version}"), data: "{}".into() };
-    let changes = [LifecycleChange { group, version, state: Some(String::new()), events: vec![event] }];
+    let event = NewEvent {
+        kind: "warren.resource.up",
+        subject: format!("{group} {version}"),
+        data: "{}".into(),
+    };
+    let changes = [LifecycleChange {
+        group,
+        version,
+        state: Some(String::new()),
+        events: vec![event],
+    }];
     let events = gateway.context.store.lifecycle_events();
-    assert!(events.record(gateway.context.gateway, "https://gateway", &changes, now_ms()).await.unwrap());
+    assert!(
+        events
+            .record(
+                gateway.context.gateway,
+                "https://gateway",
+                &changes,
+                now_ms()
+            )
+            .await
+            .unwrap()
+    );
 }
 
 async fn call(gateway: &TestGateway, request: &str, body: Value) -> Value {
-    send_rest(gateway, gateway.admin_token(), request, body).await.2
+    send_rest(gateway, gateway.admin_token(), request, body)
+        .await
+        .2
 }
 
 async fn create_tenant(gateway: &TestGateway, customer: &str) -> GroupId {
     call(gateway, "POST /v1/customers", json!({ "name": customer })).await;
-    let group = call(gateway, "POST /v1/groups", json!({ "name": "site", "customer": customer })).await;
+    let group = call(
+        gateway,
+        "POST /v1/groups",
+        json!({ "name": "site", "customer": customer }),
+    )
+    .await;
     group["id"].as_str().unwrap().parse().unwrap()
 }
 
@@ -30,9 +55,12 @@ async fn stream_has_only_new_events_in_scope_and_resumes_without_loss() {
     let gateway = TestGateway::new().await;
     let own = create_tenant(&gateway, "acme").await;
     let other = create_tenant(&gateway, "zulu").await;
-    let ann =
-        call(&gateway, "POST /v1/users", json!({ "name": "ann", "role": "viewer", "customer": "acme" }))
-            .await;
+    let ann = call(
+        &gateway,
+        "POST /v1/users",
+        json!({ "name": "ann", "role": "viewer", "customer": "acme" }),
+    )
+    .await;
     let token = ann["token"].as_str().unwrap();
     record_event(&gateway, own, 0).await;
     let mut stream = EventStream::open(&gateway, token, &["lifecycle-events"]).await;
@@ -48,7 +76,10 @@ async fn stream_has_only_new_events_in_scope_and_resumes_without_loss() {
     let watch = format!("lifecycle-events?after={}", first["id"].as_str().unwrap());
     let mut stream = EventStream::open(&gateway, token, &[&watch]).await;
     for version in 2..110 {
-        assert_eq!(stream.next().await["body"]["subject"], format!("{own} {version}"));
+        assert_eq!(
+            stream.next().await["body"]["subject"],
+            format!("{own} {version}")
+        );
     }
 }
 
@@ -56,26 +87,58 @@ async fn stream_has_only_new_events_in_scope_and_resumes_without_loss() {
 async fn secret_and_url_path_are_not_disclosed_and_webhook_goes_with_its_creator() {
     let gateway = TestGateway::new().await;
     create_tenant(&gateway, "acme").await;
-    let ann =
-        call(&gateway, "POST /v1/users", json!({ "name": "ann", "role": "admin", "customer": "acme" })).await;
-    let create =
-        async |body| send_rest(&gateway, ann["token"].as_str().unwrap(), "POST /v1/webhooks", body).await.2;
-    assert_eq!(create(json!({ "url": "https://127.0.0.1/" })).await["field"], "url");
+    let ann = call(
+        &gateway,
+        "POST /v1/users",
+        json!({ "name": "ann", "role": "admin", "customer": "acme" }),
+    )
+    .await;
+    let create = async |body| {
+        send_rest(
+            &gateway,
+            ann["token"].as_str().unwrap(),
+            "POST /v1/webhooks",
+            body,
+        )
+        .await
+        .2
+    };
+    assert_eq!(
+        create(json!({ "url": "https://127.0.0.1/" })).await["field"],
+        "url"
+    );
     let unknown_type = json!({ "url": "https://example.com/", "event_types": ["agent.connected"] });
     assert_eq!(create(unknown_type).await["field"], "event_types[0]");
     let created = create(json!({ "url": "https://example.com/hush" })).await;
     assert_eq!(created["webhook"]["customer"], "acme", "{created}");
 
-    let secret = created["secret"].as_str().unwrap().strip_prefix("whsec_").unwrap();
+    let secret = created["secret"]
+        .as_str()
+        .unwrap()
+        .strip_prefix("whsec_")
+        .unwrap();
     let export = gateway.context.store.export().await.unwrap().to_text(0);
     assert!(!export.contains(secret) && !export.contains("/hush"));
     assert_eq!(created["webhook"]["url"], "https://example.com/hush");
-    let audit = call(&gateway, "GET /v1/audit", Value::Null).await.to_string();
-    assert!(audit.contains("https://example.com") && !audit.contains("hush"), "{audit}");
+    let audit = call(&gateway, "GET /v1/audit", Value::Null)
+        .await
+        .to_string();
+    assert!(
+        audit.contains("https://example.com") && !audit.contains("hush"),
+        "{audit}"
+    );
 
-    let deleted = call(&gateway, "DELETE /v1/users/acme%2Fann?revoke_tokens=true", Value::Null).await;
+    let deleted = call(
+        &gateway,
+        "DELETE /v1/users/acme%2Fann?revoke_tokens=true",
+        Value::Null,
+    )
+    .await;
     assert_eq!(deleted["webhooks"], json!([created["webhook"]["id"]]));
-    assert_eq!(call(&gateway, "GET /v1/webhooks", Value::Null).await["total_size"], 0);
+    assert_eq!(
+        call(&gateway, "GET /v1/webhooks", Value::Null).await["total_size"],
+        0
+    );
 }
 
 #[tokio::test]

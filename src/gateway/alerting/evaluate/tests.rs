@@ -2,7 +2,9 @@ use std::{sync::Arc, time::Instant};
 
 use warren_core::group::state::{HealthRecord as Said, HealthState};
 use warren_proxy::{
-    registry::{AgentObservation, GroupFacts, RoutedMember, RoutingTable, TunnelObservation, evaluate_group},
+    registry::{
+        AgentObservation, GroupFacts, RoutedMember, RoutingTable, TunnelObservation, evaluate_group,
+    },
     testing::group_at,
 };
 use warren_store::testing::{name, test_agent_id, test_group_id};
@@ -42,14 +44,28 @@ impl EvaluatorFixture {
             draining: false,
         };
         let member = |number: u64| {
-            let tunnels = if self.connected.contains(&number) { vec![tunnel()] } else { Vec::new() };
+            let tunnels = if self.connected.contains(&number) {
+                vec![tunnel()]
+            } else {
+                Vec::new()
+            };
             let stopped = self.stopped.contains(&number);
             let mut report = group_at(number, &[1, 2, 3], &["db", "web"]).snapshot;
-            report.resource_health.clone_from(&self.view.resource_health);
+            report
+                .resource_health
+                .clone_from(&self.view.resource_health);
             report.self_report = self.self_report.clone();
             report.quorum = self.view.quorum;
             let snapshot = Some(Arc::new(report));
-            (test_agent_id(number), AgentObservation { tunnels, snapshot, stopped, ..Default::default() })
+            (
+                test_agent_id(number),
+                AgentObservation {
+                    tunnels,
+                    snapshot,
+                    stopped,
+                    ..Default::default()
+                },
+            )
         };
         let members = if self.connected.is_empty() && self.evaluator.seen_agents.is_empty() {
             BTreeMap::new()
@@ -62,19 +78,38 @@ impl EvaluatorFixture {
             view: Some(Arc::new(self.view.clone())),
             members,
         };
-        let facts = GroupFacts { renewal_overdue_s: 100, now_s: now_ms / 1_000, ..Default::default() };
+        let facts = GroupFacts {
+            renewal_overdue_s: 100,
+            now_s: now_ms / 1_000,
+            ..Default::default()
+        };
         let evaluation = evaluate_group(Some(&group), &facts);
-        let standing = GroupHealthReport { evaluation, since_ms: 0, members_since_ms: BTreeMap::new() };
-        self.evaluator.evaluate(&group, &standing, &BTreeMap::new(), |id| id == test_agent_id(9), now_ms)
+        let standing = GroupHealthReport {
+            evaluation,
+            since_ms: 0,
+            members_since_ms: BTreeMap::new(),
+        };
+        self.evaluator.evaluate(
+            &group,
+            &standing,
+            &BTreeMap::new(),
+            |id| id == test_agent_id(9),
+            now_ms,
+        )
     }
 }
 
 fn describe_alerts(alerts: &[Alert]) -> Vec<String> {
-    alerts.iter().map(|alert| format!("{} {}", alert.kind.as_str(), alert.name)).collect()
+    alerts
+        .iter()
+        .map(|alert| format!("{} {}", alert.kind.as_str(), alert.name))
+        .collect()
 }
 
 fn expect_connected(evaluation: GroupEvaluation) -> Vec<Alert> {
-    let GroupEvaluation::Connected(alerts) = evaluation else { panic!("{evaluation:?}") };
+    let GroupEvaluation::Connected(alerts) = evaluation else {
+        panic!("{evaluation:?}")
+    };
     alerts
 }
 
@@ -82,19 +117,33 @@ fn expect_connected(evaluation: GroupEvaluation) -> Vec<Alert> {
 fn disconnected_agent_alerts_unless_drained_disabled_or_revoked() {
     let mut fixture = EvaluatorFixture::new();
     fixture.connected = vec![1, 2];
-    assert_eq!(describe_alerts(&expect_connected(fixture.evaluate(1))), ["agent_not_responding a3"]);
+    assert_eq!(
+        describe_alerts(&expect_connected(fixture.evaluate(1))),
+        ["agent_not_responding a3"]
+    );
     fixture.stopped = vec![3];
-    assert!(expect_connected(fixture.evaluate(1))[0].expected, "the agent shut down gracefully");
+    assert!(
+        expect_connected(fixture.evaluate(1))[0].expected,
+        "the agent shut down gracefully"
+    );
     for state in [MemberAdminState::Draining, MemberAdminState::Disabled] {
-        fixture.view.members.get_mut(&test_agent_id(3)).unwrap().admin_state = state;
+        fixture
+            .view
+            .members
+            .get_mut(&test_agent_id(3))
+            .unwrap()
+            .admin_state = state;
         assert_eq!(expect_connected(fixture.evaluate(1)), []);
     }
     // A revoked agent that the group has not removed yet.
     let member = fixture.view.members.remove(&test_agent_id(3)).unwrap();
-    fixture
-        .view
-        .members
-        .insert(test_agent_id(9), RoutedMember { admin_state: MemberAdminState::Enabled, ..member });
+    fixture.view.members.insert(
+        test_agent_id(9),
+        RoutedMember {
+            admin_state: MemberAdminState::Enabled,
+            ..member
+        },
+    );
     assert_eq!(expect_connected(fixture.evaluate(1)), []);
 }
 
@@ -102,13 +151,26 @@ fn disconnected_agent_alerts_unless_drained_disabled_or_revoked() {
 fn group_is_down_when_all_agents_are_disconnected_or_disabled() {
     let mut fixture = EvaluatorFixture::new();
     fixture.connected = Vec::new();
-    let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(1) else { panic!() };
+    let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(1) else {
+        panic!()
+    };
     assert_eq!(
         describe_alerts(&alerts),
-        ["agent_not_responding a1", "agent_not_responding a2", "agent_not_responding a3", "group_down site"]
+        [
+            "agent_not_responding a1",
+            "agent_not_responding a2",
+            "agent_not_responding a3",
+            "group_down site"
+        ]
     );
-    fixture.view.members.values_mut().for_each(|member| member.admin_state = MemberAdminState::Disabled);
-    let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(1) else { panic!() };
+    fixture
+        .view
+        .members
+        .values_mut()
+        .for_each(|member| member.admin_state = MemberAdminState::Disabled);
+    let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(1) else {
+        panic!()
+    };
     assert_eq!(describe_alerts(&alerts), ["group_down site"]);
     assert_eq!(alerts[0].condition, "all_agents_drained");
 }
@@ -116,17 +178,34 @@ fn group_is_down_when_all_agents_are_disconnected_or_disabled() {
 #[test]
 fn resource_down_on_all_agents_alerts_with_sanitized_reason() {
     let mut fixture = EvaluatorFixture::new();
-    let down = |detail: &str| Said { status: HealthState::Down, detail: detail.into(), ..Said::default() };
-    fixture.view.resource_health =
-        [1, 2].map(|number| ((test_agent_id(number), name("db")), down("refused\r\nBcc: x"))).into();
+    let down = |detail: &str| Said {
+        status: HealthState::Down,
+        detail: detail.into(),
+        ..Said::default()
+    };
+    fixture.view.resource_health = [1, 2]
+        .map(|number| {
+            (
+                (test_agent_id(number), name("db")),
+                down("refused\r\nBcc: x"),
+            )
+        })
+        .into();
     assert!(
-        !describe_alerts(&expect_connected(fixture.evaluate(1))).contains(&"resource_down db".to_owned()),
+        !describe_alerts(&expect_connected(fixture.evaluate(1)))
+            .contains(&"resource_down db".to_owned()),
         "one agent still reaches the target"
     );
-    fixture.view.resource_health.insert((test_agent_id(3), name("db")), down("refused\r\nBcc: x"));
+    fixture
+        .view
+        .resource_health
+        .insert((test_agent_id(3), name("db")), down("refused\r\nBcc: x"));
     let alerts = expect_connected(fixture.evaluate(1));
     assert_eq!(describe_alerts(&alerts), ["resource_down db"]);
-    assert_eq!(alerts[0].reason, "refused  Bcc: x", "line breaks are replaced");
+    assert_eq!(
+        alerts[0].reason, "refused  Bcc: x",
+        "line breaks are replaced"
+    );
     fixture.view.quorum = false;
     assert_eq!(
         describe_alerts(&expect_connected(fixture.evaluate(1))),
@@ -184,7 +263,10 @@ fn only_alerts_observed_by_all_gateways_count() {
         vec![unresponsive("a", false), unresponsive("b", false)],
         vec![unresponsive("b", true), unresponsive("c", false)],
     ];
-    assert_eq!(intersect_alerts([&one, &two].into_iter()), Some(vec![unresponsive("b", true)]));
+    assert_eq!(
+        intersect_alerts([&one, &two].into_iter()),
+        Some(vec![unresponsive("b", true)])
+    );
     assert_eq!(
         intersect_alerts([&one, &Vec::new()].into_iter()),
         Some(Vec::new()),
@@ -196,11 +278,18 @@ fn only_alerts_observed_by_all_gateways_count() {
 #[test]
 fn deleted_resource_is_not_reported_as_recovered() {
     let mut fixture = EvaluatorFixture::new();
-    let down = || Said { status: HealthState::Down, ..Said::default() };
-    fixture.view.resource_health =
-        [1, 2, 3].map(|number| ((test_agent_id(number), name("db")), down())).into();
+    let down = || Said {
+        status: HealthState::Down,
+        ..Said::default()
+    };
+    fixture.view.resource_health = [1, 2, 3]
+        .map(|number| ((test_agent_id(number), name("db")), down()))
+        .into();
     let alert = expect_connected(fixture.evaluate(1)).remove(0);
-    assert_eq!(determine_resolution(&alert, &fixture.view, |_| false), AlertResolution::Recovered);
+    assert_eq!(
+        determine_resolution(&alert, &fixture.view, |_| false),
+        AlertResolution::Recovered
+    );
     Arc::make_mut(&mut fixture.view.resources).remove(&name("db"));
     assert_eq!(expect_connected(fixture.evaluate(1)), []);
     let ended = determine_resolution(&alert, &fixture.view, |_| false);
@@ -212,13 +301,27 @@ fn removed_or_disabled_agent_is_not_reported_as_recovered() {
     let mut fixture = EvaluatorFixture::new();
     fixture.connected = vec![1, 2];
     let alert = expect_connected(fixture.evaluate(1)).remove(0);
-    assert_eq!(determine_resolution(&alert, &fixture.view, |_| false), AlertResolution::Recovered);
+    assert_eq!(
+        determine_resolution(&alert, &fixture.view, |_| false),
+        AlertResolution::Recovered
+    );
     assert_eq!(
         determine_resolution(&alert, &fixture.view, |id| id == test_agent_id(3)),
         AlertResolution::Removed
     );
-    fixture.view.members.get_mut(&test_agent_id(3)).unwrap().admin_state = MemberAdminState::Disabled;
-    assert_eq!(determine_resolution(&alert, &fixture.view, |_| false), AlertResolution::OutOfService);
+    fixture
+        .view
+        .members
+        .get_mut(&test_agent_id(3))
+        .unwrap()
+        .admin_state = MemberAdminState::Disabled;
+    assert_eq!(
+        determine_resolution(&alert, &fixture.view, |_| false),
+        AlertResolution::OutOfService
+    );
     fixture.view.members.remove(&test_agent_id(3));
-    assert_eq!(determine_resolution(&alert, &fixture.view, |_| false), AlertResolution::Removed);
+    assert_eq!(
+        determine_resolution(&alert, &fixture.view, |_| false),
+        AlertResolution::Removed
+    );
 }

@@ -68,14 +68,28 @@ pub struct ObjectMetadata {
 }
 
 impl From<Metadata> for ObjectMetadata {
-    fn from(Metadata { display_name, external_id, labels }: Metadata) -> Self {
-        Self { display_name, external_id, labels }
+    fn from(
+        Metadata {
+            display_name,
+            external_id,
+            labels,
+        }: Metadata,
+    ) -> Self {
+        Self {
+            display_name,
+            external_id,
+            labels,
+        }
     }
 }
 
 impl From<EventSubject> for EventObject {
     fn from(EventSubject { id, name, metadata }: EventSubject) -> Self {
-        Self { id, name, metadata: metadata.into() }
+        Self {
+            id,
+            name,
+            metadata: metadata.into(),
+        }
     }
 }
 

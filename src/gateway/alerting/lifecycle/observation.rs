@@ -73,16 +73,29 @@ pub(super) enum ResourceHealth {
 
 impl Cause {
     pub(super) fn new(reason: &str, message: &str) -> Self {
-        Self { reason: reason.to_owned(), message: sanitize_line(message) }
+        Self {
+            reason: reason.to_owned(),
+            message: sanitize_line(message),
+        }
     }
 }
 
 impl GroupReport {
     pub(crate) fn new(group: &GroupObservation, health: &HealthEvaluation) -> Self {
         let view = group.view.as_deref();
-        let connected = || group.members.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
+        let connected = || {
+            group
+                .members
+                .iter()
+                .filter(|(_, agent)| !agent.tunnels.is_empty())
+        };
         let is_member = |id: &AgentId| view.is_some_and(|view| view.members.contains_key(id));
-        let is_serving = |id: &AgentId| health.members.get(id).is_some_and(|agent| agent.status.is_serving());
+        let is_serving = |id: &AgentId| {
+            health
+                .members
+                .get(id)
+                .is_some_and(|agent| agent.status.is_serving())
+        };
         let serving: Vec<_> = connected().filter(|(id, _)| is_serving(id)).collect();
         let view = view.filter(|_| !serving.is_empty());
         let mut not_up = BTreeMap::new();
@@ -91,13 +104,20 @@ impl GroupReport {
                 // A resource without a health record counts as up, so also require a completed check.
                 let is_reached = || {
                     serving.iter().any(|(id, agent)| {
-                        let probed = agent.snapshot.as_ref().map(|own| own.self_report.probed_revision);
-                        probed.is_some_and(|probed| probed.is_none_or(|probed| probed >= resource.revision))
-                            && view.resource_status(**id, name) == HealthState::Up
+                        let probed = agent
+                            .snapshot
+                            .as_ref()
+                            .map(|own| own.self_report.probed_revision);
+                        probed.is_some_and(|probed| {
+                            probed.is_none_or(|probed| probed >= resource.revision)
+                        }) && view.resource_status(**id, name) == HealthState::Up
                             && view.selects(**id, name)
                     })
                 };
-                let conditions = health.resources.get(name).filter(|conditions| !conditions.is_ready());
+                let conditions = health
+                    .resources
+                    .get(name)
+                    .filter(|conditions| !conditions.is_ready());
                 let cause = conditions.and_then(|conditions| conditions.worst());
                 if cause.is_some() || !is_reached() {
                     not_up.insert(
@@ -108,9 +128,14 @@ impl GroupReport {
             }
         }
         Self {
-            agents: connected().map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some())).collect(),
+            agents: connected()
+                .map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some()))
+                .collect(),
             state: health.group.status.into_str().to_owned(),
-            cause: Cause::new(health.group.reason.as_str(), &health.group.reason.to_string()),
+            cause: Cause::new(
+                health.group.reason.as_str(),
+                &health.group.reason.to_string(),
+            ),
             revision: view.map(|view| view.revision),
             not_up,
         }
@@ -122,8 +147,15 @@ impl GroupReport {
 
     /// Higher is healthier.
     fn rank(&self) -> Option<usize> {
-        let ranked = [GroupHealth::Down, GroupHealth::Degraded, GroupHealth::AtRisk, GroupHealth::Healthy];
-        ranked.iter().position(|state| state.into_str() == self.state)
+        let ranked = [
+            GroupHealth::Down,
+            GroupHealth::Degraded,
+            GroupHealth::AtRisk,
+            GroupHealth::Healthy,
+        ];
+        ranked
+            .iter()
+            .position(|state| state.into_str() == self.state)
     }
 
     fn resource_health(&self, name: &Name, revision: u64) -> ResourceHealth {
@@ -132,7 +164,9 @@ impl GroupReport {
             // In another revision, the resource may not exist, or may have another target.
             (Some(other), _) if other != revision => ResourceHealth::Unknown,
             (_, None) => ResourceHealth::Up,
-            (_, Some(cause)) => cause.clone().map_or(ResourceHealth::Unknown, ResourceHealth::Down),
+            (_, Some(cause)) => cause
+                .clone()
+                .map_or(ResourceHealth::Unknown, ResourceHealth::Down),
         }
     }
 }
@@ -153,11 +187,22 @@ impl ClusterObservation {
             reports.entry(*group).or_insert_with(|| vec![report]);
         }
         let groups = reports.into_iter().map(|(group, reports)| {
-            let resources = tables.get(&group).map(|table| merge_resources(&reports, table));
-            (group, ObservedGroup { resources, ..merge_agents_and_state(&reports) })
+            let resources = tables
+                .get(&group)
+                .map(|table| merge_resources(&reports, table));
+            (
+                group,
+                ObservedGroup {
+                    resources,
+                    ..merge_agents_and_state(&reports)
+                },
+            )
         });
         Self {
-            gateways: gateways.iter().map(|(id, report)| (*id, report.started_ms)).collect(),
+            gateways: gateways
+                .iter()
+                .map(|(id, report)| (*id, report.started_ms))
+                .collect(),
             groups: groups.collect(),
         }
     }
@@ -175,9 +220,14 @@ fn merge_agents_and_state(reports: &[&GroupReport]) -> ObservedGroup {
     group
 }
 
-fn merge_resources(reports: &[&GroupReport], table: &RoutingTable) -> BTreeMap<Name, ResourceHealth> {
+fn merge_resources(
+    reports: &[&GroupReport],
+    table: &RoutingTable,
+) -> BTreeMap<Name, ResourceHealth> {
     let health = |name: &Name| {
-        let each = reports.iter().map(|report| report.resource_health(name, table.revision));
+        let each = reports
+            .iter()
+            .map(|report| report.resource_health(name, table.revision));
         let best = each.max_by_key(|health| match health {
             ResourceHealth::Down(_) => 0,
             ResourceHealth::Unknown => 1,
@@ -185,7 +235,11 @@ fn merge_resources(reports: &[&GroupReport], table: &RoutingTable) -> BTreeMap<N
         });
         best.unwrap_or(ResourceHealth::Unknown)
     };
-    table.resources.keys().map(|name| (name.clone(), health(name))).collect()
+    table
+        .resources
+        .keys()
+        .map(|name| (name.clone(), health(name)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -201,7 +255,10 @@ mod tests {
             state: state.to_owned(),
             cause: Cause::default(),
             revision: Some(revision),
-            not_up: down.iter().map(|text| (name(text), Some(Cause::default()))).collect(),
+            not_up: down
+                .iter()
+                .map(|text| (name(text), Some(Cause::default())))
+                .collect(),
         }
     }
 
@@ -212,8 +269,10 @@ mod tests {
         let two = report(2, "degraded", view.revision, &["db", "web"]);
         let merged = merge_agents_and_state(&[&one, &two]);
         assert_eq!((merged.agents.len(), merged.state.as_str()), (2, "at_risk"));
-        let expected =
-            [(name("db"), ResourceHealth::Down(Cause::default())), (name("web"), ResourceHealth::Up)];
+        let expected = [
+            (name("db"), ResourceHealth::Down(Cause::default())),
+            (name("web"), ResourceHealth::Up),
+        ];
         assert_eq!(merge_resources(&[&one, &two], &view), expected.into());
     }
 
@@ -221,6 +280,9 @@ mod tests {
     fn report_of_another_revision_decides_nothing() {
         let table = group_at(1, &[1], &["db"]).table();
         let newer = report(1, "healthy", table.revision + 1, &[]);
-        assert_eq!(merge_resources(&[&newer], &table), [(name("db"), ResourceHealth::Unknown)].into());
+        assert_eq!(
+            merge_resources(&[&newer], &table),
+            [(name("db"), ResourceHealth::Unknown)].into()
+        );
     }
 }

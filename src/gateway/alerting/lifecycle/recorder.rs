@@ -65,10 +65,17 @@ pub(crate) async fn run(
                 Some(current) => current,
                 None => Recorder::load(task).await?,
             };
-            recorder = current.record(&observation.lifecycle, recorded).await?.then_some(current);
+            recorder = current
+                .record(&observation.lifecycle, recorded)
+                .await?
+                .then_some(current);
             Ok(())
         };
-        warn_once(&mut has_failed, result.await, "failed to record lifecycle events, retrying");
+        warn_once(
+            &mut has_failed,
+            result.await,
+            "failed to record lifecycle events, retrying",
+        );
     }
 }
 
@@ -77,7 +84,13 @@ impl<'a> Recorder<'a> {
         let states = task.store.lifecycle_events().load_states().await?;
         let groups = states.into_iter().map(|(id, saved)| {
             let tracker = GroupTracker::new(serde_json::from_str(&saved.state).unwrap_or_default());
-            (id, TrackedGroup { tracker, version: saved.version })
+            (
+                id,
+                TrackedGroup {
+                    tracker,
+                    version: saved.version,
+                },
+            )
         });
         Ok(Self {
             task,
@@ -85,25 +98,41 @@ impl<'a> Recorder<'a> {
             finished: BTreeSet::new(),
             gateways: BTreeMap::new(),
             started: Instant::now(),
-            clock: TrackerClock { now_ms: 0, disrupted_ms: 0 },
+            clock: TrackerClock {
+                now_ms: 0,
+                disrupted_ms: 0,
+            },
             change_counter: None,
             metadata_refreshed: Instant::now(),
         })
     }
 
     /// Returns `false` if the store has a different state, or the lease was lost.
-    async fn record(&mut self, observation: &ClusterObservation, recorded: &Notify) -> Result<bool> {
+    async fn record(
+        &mut self,
+        observation: &ClusterObservation,
+        recorded: &Notify,
+    ) -> Result<bool> {
         let task = self.task;
         self.advance_clock(observation);
         let mut changed = self.refresh_resource_metadata().await?;
-        self.finished.retain(|id| observation.groups.contains_key(id));
+        self.finished
+            .retain(|id| observation.groups.contains_key(id));
         for id in self.list_deleted_groups().await? {
             changed.insert(id, self.groups.entry(id).or_default().tracker.finish());
             self.finished.insert(id);
         }
-        for (id, observed) in observation.groups.iter().filter(|(id, _)| !self.finished.contains(*id)) {
+        for (id, observed) in observation
+            .groups
+            .iter()
+            .filter(|(id, _)| !self.finished.contains(*id))
+        {
             let tracker = &mut self.groups.entry(*id).or_default().tracker;
-            let transitions = tracker.update(observed, |agent| task.registry.is_revoked(agent), self.clock);
+            let transitions = tracker.update(
+                observed,
+                |agent| task.registry.is_revoked(agent),
+                self.clock,
+            );
             if !transitions.is_empty() {
                 changed.insert(*id, transitions);
             }
@@ -124,7 +153,11 @@ impl<'a> Recorder<'a> {
                 return Ok(false);
             }
             for event in changes.iter().flat_map(|change| &change.events) {
-                debug!(kind = event.kind, subject = event.subject, "lifecycle event recorded");
+                debug!(
+                    kind = event.kind,
+                    subject = event.subject,
+                    "lifecycle event recorded"
+                );
                 metrics::count_lifecycle_event(event.kind, 1);
             }
             recorded.notify_one();
@@ -134,7 +167,9 @@ impl<'a> Recorder<'a> {
 
     fn advance_clock(&mut self, observation: &ClusterObservation) {
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if now_ms - self.clock.now_ms > MAX_OBSERVATION_GAP_MS || observation.gateways != self.gateways {
+        if now_ms - self.clock.now_ms > MAX_OBSERVATION_GAP_MS
+            || observation.gateways != self.gateways
+        {
             self.clock.disrupted_ms = now_ms;
             self.gateways.clone_from(&observation.gateways);
         }
@@ -142,11 +177,20 @@ impl<'a> Recorder<'a> {
     }
 
     async fn list_deleted_groups(&mut self) -> Result<Vec<GroupId>> {
-        let counter = self.task.store.changes().counter_without_group_states().await?;
+        let counter = self
+            .task
+            .store
+            .changes()
+            .counter_without_group_states()
+            .await?;
         if self.change_counter.replace(counter) == Some(counter) {
             return Ok(Vec::new());
         }
-        self.task.store.lifecycle_events().list_deleted_groups().await
+        self.task
+            .store
+            .lifecycle_events()
+            .list_deleted_groups()
+            .await
     }
 
     /// Returns the groups whose state must be saved, each with no transitions.
@@ -156,7 +200,9 @@ impl<'a> Recorder<'a> {
             self.metadata_refreshed = Instant::now();
             for (id, current) in self.task.store.resource_metadata().list().await? {
                 let group = self.groups.get_mut(&id);
-                if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
+                if group
+                    .is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current))
+                {
                     changed.insert(id, Vec::new());
                 }
             }
@@ -164,35 +210,80 @@ impl<'a> Recorder<'a> {
         Ok(changed)
     }
 
-    async fn build_change(&mut self, id: GroupId, transitions: &[Transition]) -> Result<LifecycleChange> {
-        let agents = transitions.iter().filter_map(|change| match change.subject {
-            Subject::Agent(agent) => Some(agent),
-            Subject::Resource(_) | Subject::Group => None,
-        });
+    async fn build_change(
+        &mut self,
+        id: GroupId,
+        transitions: &[Transition],
+    ) -> Result<LifecycleChange> {
+        let agents = transitions
+            .iter()
+            .filter_map(|change| match change.subject {
+                Subject::Agent(agent) => Some(agent),
+                Subject::Resource(_) | Subject::Group => None,
+            });
         let agents: Vec<_> = agents.collect();
-        let subjects = self.task.store.lifecycle_events().read_subjects(id, &agents).await?;
-        let resources = self.task.store.resource_metadata().list_in_group(id).await?;
-        let TrackedGroup { mut tracker, version } = self.groups.remove(&id).unwrap_or_default();
+        let subjects = self
+            .task
+            .store
+            .lifecycle_events()
+            .read_subjects(id, &agents)
+            .await?;
+        let resources = self
+            .task
+            .store
+            .resource_metadata()
+            .list_in_group(id)
+            .await?;
+        let TrackedGroup {
+            mut tracker,
+            version,
+        } = self.groups.remove(&id).unwrap_or_default();
         let reported = &mut tracker.reported;
-        let events =
-            transitions.iter().map(|change| build_event(change, &subjects, &resources, reported)).collect();
+        let events = transitions
+            .iter()
+            .map(|change| build_event(change, &subjects, &resources, reported))
+            .collect();
         if self.finished.contains(&id) {
-            return Ok(LifecycleChange { group: id, version, state: None, events });
+            return Ok(LifecycleChange {
+                group: id,
+                version,
+                state: None,
+                events,
+            });
         }
         remember_metadata(reported, &resources);
-        reported.resource_metadata.retain(|name, _| reported.resources.contains_key(name));
+        reported
+            .resource_metadata
+            .retain(|name, _| reported.resources.contains_key(name));
         let state = Some(serde_json::to_string(reported).unwrap_or_default());
-        self.groups.insert(id, TrackedGroup { tracker, version: version + 1 });
-        Ok(LifecycleChange { group: id, version, state, events })
+        self.groups.insert(
+            id,
+            TrackedGroup {
+                tracker,
+                version: version + 1,
+            },
+        );
+        Ok(LifecycleChange {
+            group: id,
+            version,
+            state,
+            events,
+        })
     }
 }
 
 /// Copies the metadata of the reported resources. Returns whether any has changed.
 fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Metadata>) -> bool {
     let mut has_changed = false;
-    for (name, metadata) in current.iter().filter(|(name, _)| reported.resources.contains_key(*name)) {
+    for (name, metadata) in current
+        .iter()
+        .filter(|(name, _)| reported.resources.contains_key(*name))
+    {
         let metadata = ObjectMetadata::from(metadata.clone());
-        has_changed |= reported.resource_metadata.insert(name.clone(), metadata.clone()) != Some(metadata);
+        has_changed |= reported
+            .resource_metadata
+            .insert(name.clone(), metadata.clone())
+            != Some(metadata);
     }
     has_changed
 }
@@ -216,15 +307,32 @@ fn build_event(
         Subject::Group => subjects.group.id.clone(),
         Subject::Agent(agent) => {
             let id = agent.to_string();
-            let agent = subjects.agents.iter().find(|agent| agent.id == id).cloned().unwrap_or_default();
-            data.agent = Some(EventObject { id: id.clone(), ..agent.into() });
+            let agent = subjects
+                .agents
+                .iter()
+                .find(|agent| agent.id == id)
+                .cloned()
+                .unwrap_or_default();
+            data.agent = Some(EventObject {
+                id: id.clone(),
+                ..agent.into()
+            });
             id
         }
         Subject::Resource(name) => {
             let id = format!("{}/{name}", subjects.group.id);
-            let remembered =
-                || reported.resource_metadata.get(name).filter(|_| change.kind == RESOURCE_DELETED).cloned();
-            let metadata = resources.get(name).cloned().map(ObjectMetadata::from).or_else(remembered);
+            let remembered = || {
+                reported
+                    .resource_metadata
+                    .get(name)
+                    .filter(|_| change.kind == RESOURCE_DELETED)
+                    .cloned()
+            };
+            let metadata = resources
+                .get(name)
+                .cloned()
+                .map(ObjectMetadata::from)
+                .or_else(remembered);
             data.resource = Some(EventObject {
                 id: id.clone(),
                 name: name.to_string(),
@@ -233,5 +341,9 @@ fn build_event(
             id
         }
     };
-    NewEvent { kind: change.kind, subject, data: serde_json::to_string(&data).unwrap_or_default() }
+    NewEvent {
+        kind: change.kind,
+        subject,
+        data: serde_json::to_string(&data).unwrap_or_default(),
+    }
 }

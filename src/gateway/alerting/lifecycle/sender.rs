@@ -99,7 +99,9 @@ impl WebhookSender {
         match host_of(&url).parse::<IpAddr>() {
             Ok(address) if !egress.permits(address, true) => Err(WebhookUrlError::Forbidden),
             Ok(address) if !egress.permits(address, uses_tls) => Err(WebhookUrlError::Plaintext),
-            Err(_) if !uses_tls && egress.allowed_networks.is_empty() => Err(WebhookUrlError::Plaintext),
+            Err(_) if !uses_tls && egress.allowed_networks.is_empty() => {
+                Err(WebhookUrlError::Plaintext)
+            }
             _ => Ok(url.into()),
         }
     }
@@ -122,8 +124,13 @@ impl WebhookSender {
     /// Generates a signing secret. Its encrypted form is valid only for this webhook.
     pub fn generate_secret(&self, webhook: WebhookId) -> Result<SigningSecret, SealError> {
         let plaintext = generate_secret();
-        let encrypted = self.key.seal(&secret_purpose(webhook), plaintext.as_bytes())?;
-        Ok(SigningSecret { plaintext, encrypted })
+        let encrypted = self
+            .key
+            .seal(&secret_purpose(webhook), plaintext.as_bytes())?;
+        Ok(SigningSecret {
+            plaintext,
+            encrypted,
+        })
     }
 
     /// Sends a test event once. It is not recorded.
@@ -132,7 +139,9 @@ impl WebhookSender {
     ///
     /// Fails unless the endpoint responds with a 2xx status in time.
     pub async fn send_test(&self, webhook: &WebhookRecord) -> Result<(), DeliveryError> {
-        let permit = self.tests.try_acquire_up_to(owner_of(webhook), MAX_TESTS_PER_CUSTOMER);
+        let permit = self
+            .tests
+            .try_acquire_up_to(owner_of(webhook), MAX_TESTS_PER_CUSTOMER);
         let _permit = permit.map_err(|_| DeliveryError::Overloaded)?;
         let event = EventRecord {
             id: EventId::default().next(now_ms(), rand::rng().random()),
@@ -142,7 +151,9 @@ impl WebhookSender {
             created_ms: now_ms(),
             data: serde_json::to_string(&EventData::default()).unwrap_or_default(),
         };
-        with_timeout(TEST_TIMEOUT, self.send(webhook, &event)).await.map(drop)
+        with_timeout(TEST_TIMEOUT, self.send(webhook, &event))
+            .await
+            .map(drop)
     }
 
     pub(super) fn source(&self) -> &str {
@@ -155,29 +166,54 @@ impl WebhookSender {
         event: &EventRecord,
     ) -> Result<Accepted, DeliveryError> {
         let text = self.decrypt_url(webhook).map_err(internal)?;
-        let addresses = self.resolve(&Url::parse(&text).map_err(internal)?, owner_of(webhook)).await?;
+        let addresses = self
+            .resolve(&Url::parse(&text).map_err(internal)?, owner_of(webhook))
+            .await?;
         let url: WebhookUrl = text.parse().map_err(internal)?;
         let body = render_body(event);
         let now_s = now_s();
-        let request = signed_post(&url, &event.id.to_string(), now_s, &body, &self.signers(webhook, now_s)?);
+        let request = signed_post(
+            &url,
+            &event.id.to_string(),
+            now_s,
+            &body,
+            &self.signers(webhook, now_s)?,
+        );
         let request = request.header(CONTENT_TYPE, CLOUD_EVENT_CONTENT_TYPE);
         let trust = ServerTrust::CaFile(self.config.ca.as_deref());
-        let proxy = if self.config.use_proxy { ProxySelection::Environment } else { ProxySelection::Direct };
+        let proxy = if self.config.use_proxy {
+            ProxySelection::Environment
+        } else {
+            ProxySelection::Direct
+        };
         match http_client::send_to(&addresses, request, body.into_bytes(), trust, proxy).await {
             Ok(response) => check_status(&url, &response),
-            Err(error @ (HttpError::Connect { .. } | HttpError::Tls { .. } | HttpError::Request { .. })) => {
-                Err(DeliveryError::Connection(error))
-            }
+            Err(
+                error @ (HttpError::Connect { .. }
+                | HttpError::Tls { .. }
+                | HttpError::Request { .. }),
+            ) => Err(DeliveryError::Connection(error)),
             // The other errors name the gateway's files or its proxy.
             Err(error) => Err(internal(error)),
         }
     }
 
     /// Returns the addresses of the URL's host that the gateway may connect to.
-    async fn resolve(&self, url: &Url, owner: Option<CustomerId>) -> Result<Vec<IpAddr>, DeliveryError> {
+    async fn resolve(
+        &self,
+        url: &Url,
+        owner: Option<CustomerId>,
+    ) -> Result<Vec<IpAddr>, DeliveryError> {
         let host = host_of(url).to_owned();
-        let limit = if owner.is_some() { MAX_LOOKUPS_PER_CUSTOMER } else { MAX_LOOKUPS };
-        let permit = self.lookups.try_acquire_up_to(owner, limit).map_err(|_| DeliveryError::Overloaded)?;
+        let limit = if owner.is_some() {
+            MAX_LOOKUPS_PER_CUSTOMER
+        } else {
+            MAX_LOOKUPS
+        };
+        let permit = self
+            .lookups
+            .try_acquire_up_to(owner, limit)
+            .map_err(|_| DeliveryError::Overloaded)?;
         let name = host.clone();
         let lookup = spawn_blocking(move || {
             let _permit = permit;
@@ -186,12 +222,16 @@ impl WebhookSender {
         let resolved = lookup
             .await
             .map_err(internal)?
-            .map_err(|source| DeliveryError::Dns { host: host.clone(), source })?;
+            .map_err(|source| DeliveryError::Dns {
+                host: host.clone(),
+                source,
+            })?;
         // A connection to the gateway's own public address would bypass its firewall.
         let egress = &self.config.egress;
         let uses_tls = url.scheme() == "https";
         let is_permitted = |address: &IpAddr| {
-            egress.permits(*address, false) || egress.permits(*address, uses_tls) && !is_own_address(*address)
+            egress.permits(*address, false)
+                || egress.permits(*address, uses_tls) && !is_own_address(*address)
         };
         let (permitted, forbidden): (Vec<_>, Vec<_>) =
             resolved.map(|address| address.ip()).partition(is_permitted);
@@ -202,23 +242,38 @@ impl WebhookSender {
         Ok(permitted)
     }
 
-    fn signers(&self, webhook: &WebhookRecord, now_s: u64) -> Result<Vec<WebhookSigner>, DeliveryError> {
+    fn signers(
+        &self,
+        webhook: &WebhookRecord,
+        now_s: u64,
+    ) -> Result<Vec<WebhookSigner>, DeliveryError> {
         let previous = (now_s < webhook.previous_expires_s).then_some(&webhook.previous_secret);
         let signer = |encrypted: &String| {
-            let secret = self.key.open(&secret_purpose(webhook.id), encrypted).map_err(internal)?;
+            let secret = self
+                .key
+                .open(&secret_purpose(webhook.id), encrypted)
+                .map_err(internal)?;
             WebhookSigner::new(&String::from_utf8_lossy(&secret)).map_err(internal)
         };
-        [&webhook.secret].into_iter().chain(previous).map(signer).collect()
+        [&webhook.secret]
+            .into_iter()
+            .chain(previous)
+            .map(signer)
+            .collect()
     }
 }
 
 /// Whether `address` belongs to this host. Sends no packet.
 fn is_own_address(address: IpAddr) -> bool {
     let (unspecified, unassigned): (IpAddr, IpAddr) = match address.to_canonical() {
-        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 213).into()),
-        IpAddr::V6(_) => {
-            (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xd5).into())
-        }
+        IpAddr::V4(_) => (
+            Ipv4Addr::UNSPECIFIED.into(),
+            Ipv4Addr::new(192, 0, 2, 213).into(),
+        ),
+        IpAddr::V6(_) => (
+            Ipv6Addr::UNSPECIFIED.into(),
+            Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xd5).into(),
+        ),
     };
     let bind = |address: IpAddr| UdpSocket::bind((address.to_canonical(), 0));
     // With `ip_nonlocal_bind`, every address can be bound. The route to an own address then has it as its source.

@@ -83,7 +83,10 @@ struct Debouncer<'a> {
 
 impl GroupTracker {
     pub(super) fn new(reported: ReportedState) -> Self {
-        Self { reported, pending: BTreeMap::new() }
+        Self {
+            reported,
+            pending: BTreeMap::new(),
+        }
     }
 
     /// Returns the changes that are due, causes first, and counts them as reported.
@@ -94,11 +97,18 @@ impl GroupTracker {
         clock: TrackerClock,
     ) -> Vec<Transition> {
         let before = std::mem::take(&mut self.pending);
-        let mut changes =
-            Debouncer { now_ms: clock.now_ms, before, pending: &mut self.pending, due: Vec::new() };
-        let is_in_grace = self.reported.update_agents(observed, is_revoked, clock, &mut changes);
+        let mut changes = Debouncer {
+            now_ms: clock.now_ms,
+            before,
+            pending: &mut self.pending,
+            due: Vec::new(),
+        };
+        let is_in_grace = self
+            .reported
+            .update_agents(observed, is_revoked, clock, &mut changes);
         if let Some(resources) = &observed.resources {
-            self.reported.update_resources(resources, is_in_grace, &mut changes);
+            self.reported
+                .update_resources(resources, is_in_grace, &mut changes);
         }
         let previous = self.reported.group_state();
         if !is_in_grace && observed.state != previous {
@@ -119,10 +129,15 @@ impl GroupTracker {
     /// Returns the last events of a group that was deleted.
     pub(super) fn finish(&self) -> Vec<Transition> {
         let reported = &self.reported;
-        let agents = reported.agents.iter().filter(|(_, is_connected)| **is_connected);
+        let agents = reported
+            .agents
+            .iter()
+            .filter(|(_, is_connected)| **is_connected);
         let agents = agents.map(|(id, _)| agent_change(*id, Some(true), false, revoked()));
-        let resources =
-            reported.resources.iter().map(|(name, is_up)| resource_change(name, Some(*is_up), None));
+        let resources = reported
+            .resources
+            .iter()
+            .map(|(name, is_up)| resource_change(name, Some(*is_up), None));
         let group = Transition {
             kind: GROUP_DELETED,
             subject: Subject::Group,
@@ -136,7 +151,9 @@ impl GroupTracker {
 
 impl ReportedState {
     fn group_state(&self) -> &str {
-        self.state.as_deref().unwrap_or(GroupHealth::AwaitingSetup.into_str())
+        self.state
+            .as_deref()
+            .unwrap_or(GroupHealth::AwaitingSetup.into_str())
     }
 
     /// Returns whether an agent is in its grace period, during which the group only appears to be unhealthy.
@@ -150,24 +167,35 @@ impl ReportedState {
         let mut is_in_grace = false;
         self.agents.retain(|id, is_connected| {
             if is_revoked(*id) {
-                changes.due.extend(is_connected.then(|| agent_change(*id, Some(true), false, revoked())));
+                changes
+                    .due
+                    .extend(is_connected.then(|| agent_change(*id, Some(true), false, revoked())));
                 return false;
             }
             if *is_connected && !observed.agents.contains_key(id) {
                 let cause = Cause::new("no_tunnel", "the agent has no tunnel to any gateway");
                 let change = agent_change(*id, Some(true), false, cause);
                 let has_grace = changes.since_ms(&change) <= clock.disrupted_ms;
-                let delay_ms =
-                    if has_grace { millis(Timing::current().reconnect_grace) } else { OUTAGE_DELAY_MS };
+                let delay_ms = if has_grace {
+                    millis(Timing::current().reconnect_grace)
+                } else {
+                    OUTAGE_DELAY_MS
+                };
                 *is_connected = !changes.observe(change, delay_ms);
                 is_in_grace |= has_grace && *is_connected;
             }
             true
         });
-        for (id, _) in observed.agents.iter().filter(|(id, has_joined)| **has_joined && !is_revoked(**id)) {
+        for (id, _) in observed
+            .agents
+            .iter()
+            .filter(|(id, has_joined)| **has_joined && !is_revoked(**id))
+        {
             let previous = self.agents.insert(*id, true);
             if previous != Some(true) {
-                changes.due.push(agent_change(*id, previous, true, Cause::default()));
+                changes
+                    .due
+                    .push(agent_change(*id, previous, true, Cause::default()));
             }
         }
         is_in_grace
@@ -201,7 +229,10 @@ impl ReportedState {
 
 impl Debouncer<'_> {
     fn since_ms(&self, change: &Transition) -> u64 {
-        self.before.get(&(change.subject.clone(), change.kind)).copied().unwrap_or(self.now_ms)
+        self.before
+            .get(&(change.subject.clone(), change.kind))
+            .copied()
+            .unwrap_or(self.now_ms)
     }
 
     /// Returns whether the change has lasted for `delay_ms` and is now due.
@@ -221,10 +252,26 @@ fn revoked() -> Cause {
     Cause::new("revoked", "the agent was revoked")
 }
 
-fn agent_change(id: AgentId, was_connected: Option<bool>, is_connected: bool, cause: Cause) -> Transition {
-    let state = |is_connected| if is_connected { "connected" } else { "disconnected" }.to_owned();
+fn agent_change(
+    id: AgentId,
+    was_connected: Option<bool>,
+    is_connected: bool,
+    cause: Cause,
+) -> Transition {
+    let state = |is_connected| {
+        if is_connected {
+            "connected"
+        } else {
+            "disconnected"
+        }
+        .to_owned()
+    };
     Transition {
-        kind: if is_connected { AGENT_CONNECTED } else { AGENT_DISCONNECTED },
+        kind: if is_connected {
+            AGENT_CONNECTED
+        } else {
+            AGENT_DISCONNECTED
+        },
         subject: Subject::Agent(id),
         state: state(is_connected),
         previous_state: was_connected.map(state).unwrap_or_default(),
@@ -233,13 +280,19 @@ fn agent_change(id: AgentId, was_connected: Option<bool>, is_connected: bool, ca
 }
 
 /// `health` is `None` for a deleted resource.
-fn resource_change(name: &Name, was_up: Option<bool>, health: Option<&ResourceHealth>) -> Transition {
+fn resource_change(
+    name: &Name,
+    was_up: Option<bool>,
+    health: Option<&ResourceHealth>,
+) -> Transition {
     let (kind, state, cause) = match health {
         None => (RESOURCE_DELETED, "deleted", Cause::default()),
         Some(ResourceHealth::Down(cause)) => (RESOURCE_DOWN, "down", cause.clone()),
         Some(_) => (RESOURCE_UP, "up", Cause::default()),
     };
-    let previous_state = was_up.map_or("", |was_up| if was_up { "up" } else { "down" }).to_owned();
+    let previous_state = was_up
+        .map_or("", |was_up| if was_up { "up" } else { "down" })
+        .to_owned();
     Transition {
         kind,
         subject: Subject::Resource(name.clone()),

@@ -12,8 +12,13 @@ fn firing_and_resolved(group: &str) -> [GroupChanges; 2] {
         expected: false,
     };
     let mut tracker = AlertTracker::default();
-    let for_group = |changes| GroupChanges { id: group.into(), label: group.into(), changes };
-    let firing = (0..10).find_map(|second| tracker.update(std::slice::from_ref(&alert), second * 1_000));
+    let for_group = |changes| GroupChanges {
+        id: group.into(),
+        label: group.into(),
+        changes,
+    };
+    let firing =
+        (0..10).find_map(|second| tracker.update(std::slice::from_ref(&alert), second * 1_000));
     let resolved = (10..30).find_map(|second| tracker.update(&[], second * 1_000));
     [for_group(firing.unwrap()), for_group(resolved.unwrap())]
 }
@@ -28,7 +33,10 @@ fn simultaneous_changes_are_batched_up_to_group_limit() {
     }
     assert_eq!(outbox.group_count(), 300);
     let notification = outbox.take_batch_if_due(5_000).unwrap();
-    assert_eq!((notification.groups.len(), notification.omitted_groups), (200, 100));
+    assert_eq!(
+        (notification.groups.len(), notification.omitted_groups),
+        (200, 100)
+    );
     assert!(outbox.take_batch_if_due(99_000).is_none() && outbox.group_count() == 0);
 }
 
@@ -40,9 +48,16 @@ fn rate_limited_changes_are_merged_into_one_notification() {
     for second in 0..600 {
         let now_ms = 1_000_000 + second * 1_000;
         if second % 10 == 0 {
-            outbox.enqueue(firing_and_resolved(&format!("site-{second}"))[0].clone(), now_ms);
+            outbox.enqueue(
+                firing_and_resolved(&format!("site-{second}"))[0].clone(),
+                now_ms,
+            );
         }
-        messages.extend(outbox.take_batch_if_due(now_ms).map(|notification| notification.groups.len()));
+        messages.extend(
+            outbox
+                .take_batch_if_due(now_ms)
+                .map(|notification| notification.groups.len()),
+        );
     }
     assert_eq!(messages, [1, 1, 1, 1, 1, 1, 25, 1, 1, 1, 1, 1]);
 }
@@ -54,7 +69,14 @@ fn alert_resolved_before_sending_is_reported_only_as_resolved() {
     outbox.enqueue(firing, 0);
     outbox.enqueue(resolved, 1_000);
     let news = &outbox.take_batch_if_due(4_000).unwrap().groups[0].changes;
-    assert_eq!((news.firing.len(), news.resolved.len(), news.still_firing.len()), (0, 1, 0));
+    assert_eq!(
+        (
+            news.firing.len(),
+            news.resolved.len(),
+            news.still_firing.len()
+        ),
+        (0, 1, 0)
+    );
 }
 
 #[test]
@@ -74,5 +96,8 @@ fn end_of_first_outage_survives_any_number_of_later_ones() {
     }
     let changes = &outbox.take_batch_if_due(4_000).unwrap().groups[0].changes;
     let starts = |list: &[FiredAlert]| list.iter().map(|fired| fired.since_ms).collect::<Vec<_>>();
-    assert_eq!((starts(&changes.resolved), starts(&changes.firing)), (vec![0, 7], vec![8]));
+    assert_eq!(
+        (starts(&changes.resolved), starts(&changes.firing)),
+        (vec![0, 7], vec![8])
+    );
 }

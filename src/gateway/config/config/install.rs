@@ -56,7 +56,10 @@ impl FromStr for AgentUrl {
         let rest = text.strip_prefix("wss://");
         let url = rest.map_or_else(|| text.parse(), |rest| format!("https://{rest}").parse());
         let url = url.map_err(|_| ConfigValueError::AgentUrl(text.to_owned()))?;
-        Ok(Self { url, is_websocket: rest.is_some() })
+        Ok(Self {
+            url,
+            is_websocket: rest.is_some(),
+        })
     }
 }
 
@@ -69,26 +72,43 @@ impl fmt::Display for AgentUrl {
 
 /// Customers run the download as root, and see its URL.
 fn check_download_url(text: &str) -> Result<(), String> {
-    let is_valid =
-        text.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#']));
-    check_argument(text, is_valid, "an https:// URL without a password or a query")
+    let is_valid = text
+        .strip_prefix("https://")
+        .is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#']));
+    check_argument(
+        text,
+        is_valid,
+        "an https:// URL without a password or a query",
+    )
 }
 
 fn check_image(text: &str) -> Result<(), String> {
-    let is_valid =
-        has_only(text, b"._-/:") && text.rsplit('/').next().is_some_and(|last| !last.contains(':'));
-    check_argument(text, is_valid, "a repository without a tag, such as registry.example.com/warren")
+    let is_valid = has_only(text, b"._-/:")
+        && text
+            .rsplit('/')
+            .next()
+            .is_some_and(|last| !last.contains(':'));
+    check_argument(
+        text,
+        is_valid,
+        "a repository without a tag, such as registry.example.com/warren",
+    )
 }
 
 /// Requires `is_valid`, and that `text` is one argument of a command and not a flag.
 fn check_argument(text: &str, is_valid: bool, expected: &str) -> Result<(), String> {
     let is_one_argument =
         text.starts_with(|first| first != '-') && text.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_one_argument && is_valid { Ok(()) } else { Err(format!("expected {expected}")) }
+    if is_one_argument && is_valid {
+        Ok(())
+    } else {
+        Err(format!("expected {expected}"))
+    }
 }
 
 fn has_only(text: &str, punctuation: &[u8]) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
 }
 
 #[cfg(test)]
@@ -108,8 +128,13 @@ mod tests {
             ("version", "1$(id)"),
         ] {
             let text = format!("install: {{{key}: '{value}'}}");
-            let error = GatewayConfig::parse("test", &text, &Default::default()).unwrap_err().to_string();
-            assert!(error.contains(&format!("install.{key}")), "{value}: {error}");
+            let error = GatewayConfig::parse("test", &text, &Default::default())
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains(&format!("install.{key}")),
+                "{value}: {error}"
+            );
         }
     }
 }

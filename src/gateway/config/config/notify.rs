@@ -143,7 +143,9 @@ pub struct EmailAddress(String);
 /// An invalid value in the `notify` section. Messages omit values that may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ReceiverConfigError {
-    #[error("invalid webhook URL: expected https://HOST/PATH or http://HOST/PATH, without credentials")]
+    #[error(
+        "invalid webhook URL: expected https://HOST/PATH or http://HOST/PATH, without credentials"
+    )]
     Url,
     #[error("invalid webhook format `{0}`: expected cloudevents or slack")]
     Format(String),
@@ -163,7 +165,10 @@ pub(super) fn collect_receivers(
     if sections.len() > MAX_RECEIVERS {
         root.report(
             "notify",
-            format!("too many receivers ({}); the limit is {MAX_RECEIVERS}", sections.len()),
+            format!(
+                "too many receivers ({}); the limit is {MAX_RECEIVERS}",
+                sections.len()
+            ),
         );
     }
     let mut names = BTreeSet::new();
@@ -172,7 +177,11 @@ pub(super) fn collect_receivers(
             root.report("notify", format!("duplicate receiver name `{name}`"));
         }
     }
-    sections.iter().cloned().filter_map(ReceiverSection::into_receiver).collect()
+    sections
+        .iter()
+        .cloned()
+        .filter_map(ReceiverSection::into_receiver)
+        .collect()
 }
 
 impl ReceiverSection {
@@ -180,8 +189,10 @@ impl ReceiverSection {
         // The receiver would get the alerts of every customer.
         if self.groups.is_empty() && self.customers.is_empty() {
             for key in ["groups", "customers"] {
-                section
-                    .reject_empty_list(key, "list at least one name, or remove the key to send all alerts");
+                section.reject_empty_list(
+                    key,
+                    "list at least one name, or remove the key to send all alerts",
+                );
             }
         }
         if section.has("webhook") == section.has("email") {
@@ -190,14 +201,34 @@ impl ReceiverSection {
     }
 
     fn into_receiver(self) -> Option<ReceiverConfig> {
-        let Self { name, groups, customers, ca, webhook, email } = self;
+        let Self {
+            name,
+            groups,
+            customers,
+            ca,
+            webhook,
+            email,
+        } = self;
         let transport = match webhook {
-            Some(WebhookSection { source, secret_file, format, .. }) => {
-                ReceiverTransport::Webhook(WebhookConfig { url: source?, secret_file, format })
-            }
+            Some(WebhookSection {
+                source,
+                secret_file,
+                format,
+                ..
+            }) => ReceiverTransport::Webhook(WebhookConfig {
+                url: source?,
+                secret_file,
+                format,
+            }),
             None => ReceiverTransport::Email(email?),
         };
-        Some(ReceiverConfig { name, transport, groups, customers, ca })
+        Some(ReceiverConfig {
+            name,
+            transport,
+            groups,
+            customers,
+            ca,
+        })
     }
 }
 
@@ -225,15 +256,19 @@ impl EmailConfig {
             self.server.tls = SmtpTlsMode::Off;
         }
         match (&self.server.user, &self.password_file) {
-            (Some(_), None) => {
-                section.report("password_file", "required when the server URL includes a username")
-            }
+            (Some(_), None) => section.report(
+                "password_file",
+                "required when the server URL includes a username",
+            ),
             (None, Some(_)) => section.report(
                 "server",
                 "must include a username when password_file is set, as in smtps://USER@HOST",
             ),
             (Some(_), Some(_)) if !self.tls && !self.server.is_loopback() => {
-                section.report("tls", "TLS is required to send a password to a remote SMTP server");
+                section.report(
+                    "tls",
+                    "TLS is required to send a password to a remote SMTP server",
+                );
             }
             _ => {}
         }
@@ -267,7 +302,9 @@ impl FromStr for WebhookUrl {
     fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
         let uri: Uri = text.trim().parse().map_err(|_| ReceiverConfigError::Url)?;
         let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
-        let host = uri.authority().filter(|authority| !authority.as_str().contains('@'));
+        let host = uri
+            .authority()
+            .filter(|authority| !authority.as_str().contains('@'));
         if is_http && host.is_some_and(|host| !host.host().is_empty()) {
             Ok(Self(uri))
         } else {
@@ -310,9 +347,16 @@ impl FromStr for EmailAddress {
         let invalid = || ReceiverConfigError::Address(text.to_owned());
         let (name, host) = text.rsplit_once('@').ok_or_else(invalid)?;
         let is_plain = |part: &str| {
-            !part.is_empty() && part.chars().all(|c| c.is_ascii_graphic() && !"<>()[],;:\\\"@".contains(c))
+            !part.is_empty()
+                && part
+                    .chars()
+                    .all(|c| c.is_ascii_graphic() && !"<>()[],;:\\\"@".contains(c))
         };
-        if is_plain(name) && is_plain(host) { Ok(Self(text.to_owned())) } else { Err(invalid()) }
+        if is_plain(name) && is_plain(host) {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(invalid())
+        }
     }
 }
 

@@ -76,8 +76,17 @@ impl OidcConfig {
 }
 
 fn check_issuer(text: &str) -> Result<(), String> {
-    let uri =
-        text.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https") && uri.query().is_none());
-    let is_valid = uri.as_ref().and_then(Uri::authority).is_some_and(|host| !host.as_str().contains('@'));
-    if is_valid { Ok(()) } else { Err(format!("expected {ISSUER_ADVICE}")) }
+    let uri = text
+        .parse::<Uri>()
+        .ok()
+        .filter(|uri| uri.scheme_str() == Some("https") && uri.query().is_none());
+    let is_valid = uri
+        .as_ref()
+        .and_then(Uri::authority)
+        .is_some_and(|host| !host.as_str().contains('@'));
+    if is_valid {
+        Ok(())
+    } else {
+        Err(format!("expected {ISSUER_ADVICE}"))
+    }
 }

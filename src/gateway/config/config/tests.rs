@@ -19,9 +19,15 @@ fn dumped_config_round_trips() {
                 ingress: {host: 0.0.0.0, ports: 20000-20010, allowed_addresses: [10.0.0.1]}\ntunnel: {echo_interval: 500ms}\n\
                 token_lifetime: 2h\nlimits: {sessions: 7}\naccess_log: /tmp/s\nlog: {format: json}\n";
     let config = parse(text).unwrap();
-    assert_eq!(config.store, StoreLocation::Sqlite("/tmp/w/gateway.db".into()));
+    assert_eq!(
+        config.store,
+        StoreLocation::Sqlite("/tmp/w/gateway.db".into())
+    );
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
-    assert_eq!(parse(&GatewayConfig::default().dump()).unwrap(), GatewayConfig::default());
+    assert_eq!(
+        parse(&GatewayConfig::default().dump()).unwrap(),
+        GatewayConfig::default()
+    );
 }
 
 #[test]
@@ -36,15 +42,31 @@ fn oidc_section_is_parsed_and_validated() {
     );
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     for (text, path) in [
-        ("issuer: http://login.example, client_id: w, roles: []".to_owned(), "oidc.issuer"),
-        (format!("{login}, session_ttl: 2d, roles: []"), "oidc.session_ttl"),
+        (
+            "issuer: http://login.example, client_id: w, roles: []".to_owned(),
+            "oidc.issuer",
+        ),
+        (
+            format!("{login}, session_ttl: 2d, roles: []"),
+            "oidc.session_ttl",
+        ),
         (format!("{login}, ca: /nowhere, roles: []"), "oidc.ca"),
         (login.to_owned(), "oidc.roles"),
-        (format!("{login}, roles: [{{{rule}, customer: acme}}]"), "oidc.roles[0].group"),
-        (format!("{login}, client_secret: hush, roles: []"), "oidc.client_secret"),
+        (
+            format!("{login}, roles: [{{{rule}, customer: acme}}]"),
+            "oidc.roles[0].group",
+        ),
+        (
+            format!("{login}, client_secret: hush, roles: []"),
+            "oidc.client_secret",
+        ),
     ] {
         let error = parse(&format!("oidc: {{{text}}}")).unwrap_err();
-        let paths: Vec<_> = error.problems.iter().map(|problem| problem.path.as_str()).collect();
+        let paths: Vec<_> = error
+            .problems
+            .iter()
+            .map(|problem| problem.path.as_str())
+            .collect();
         assert_eq!(paths, [path], "{error}");
         assert!(!error.to_string().contains("hush"));
     }
@@ -59,7 +81,11 @@ fn file_and_flag_errors_are_reported_together() {
         ..GatewayOverrides::default().with(json!({"ingress.ports": "9-1"}))
     };
     let error = GatewayConfig::parse("gateway.yaml", text, &overrides).unwrap_err();
-    let paths: Vec<_> = error.problems.iter().map(|problem| problem.path.as_str()).collect();
+    let paths: Vec<_> = error
+        .problems
+        .iter()
+        .map(|problem| problem.path.as_str())
+        .collect();
     let expected = [
         "listen",
         "limits.sessions",
@@ -70,7 +96,12 @@ fn file_and_flag_errors_are_reported_together() {
         "WARREN_OPERATOR_KEY",
     ];
     assert_eq!(paths, expected, "{error}");
-    assert!(error.to_string().contains("flag or environment variable: ingress.ports:"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("flag or environment variable: ingress.ports:"),
+        "{error}"
+    );
     assert!(!error.to_string().contains("cret@"), "{error}");
     assert!(error.to_string().contains("percent-encode"), "{error}");
 }
@@ -89,14 +120,22 @@ fn permitted_addresses_are_ingress_host_and_allowed_addresses() {
             &["127.0.0.1", "::ffff:127.0.0.1"][..],
             &["0.0.0.0", "127.0.0.2", "::", "::1", "10.0.0.1"][..],
         ),
-        ("{allowed_addresses: ['::ffff:10.0.0.1']}", &["10.0.0.1"], &["10.0.0.2"]),
+        (
+            "{allowed_addresses: ['::ffff:10.0.0.1']}",
+            &["10.0.0.1"],
+            &["10.0.0.2"],
+        ),
         (
             "{allowed_addresses: [10.0.0.1, '::1']}",
             &["127.0.0.1", "10.0.0.1", "::1"],
             &["0.0.0.0", "10.0.0.2", "::"],
         ),
         ("{host: 0.0.0.0}", &["0.0.0.0", "10.0.0.1"], &["::", "::1"]),
-        ("{allowed_addresses: '::'}", &["::", "::1", "0.0.0.0", "10.0.0.1"], &[]),
+        (
+            "{allowed_addresses: '::'}",
+            &["::", "::1", "0.0.0.0", "10.0.0.1"],
+            &[],
+        ),
     ] {
         for (addresses, expected) in [(permitted, true), (denied, false)] {
             for address in addresses {
@@ -127,11 +166,20 @@ fn access_log_accepts_off_log_or_path() {
         ("log", AccessLogTarget::Log),
         ("/var/log/s", AccessLogTarget::File("/var/log/s".into())),
     ] {
-        assert_eq!(parse(&format!("access_log: {text}")).unwrap().access_log, expected, "{text}");
+        assert_eq!(
+            parse(&format!("access_log: {text}")).unwrap().access_log,
+            expected,
+            "{text}"
+        );
     }
     for invalid in ["on", "true", "''"] {
-        let error = parse(&format!("access_log: {invalid}")).unwrap_err().to_string();
-        assert!(error.contains("access_log: expected `off`, `log` or a file path"), "{error}");
+        let error = parse(&format!("access_log: {invalid}"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("access_log: expected `off`, `log` or a file path"),
+            "{error}"
+        );
     }
 }
 
@@ -139,18 +187,27 @@ fn access_log_accepts_off_log_or_path() {
 fn flags_override_config_file() {
     let flags = json!({"data_dir": "/srv/w", "listen": "127.0.0.1:9", "drain_timeout": "5s"});
     let overrides = GatewayOverrides::default().with(flags);
-    let config =
-        GatewayConfig::parse("f", "listen: 0.0.0.0:1\ndrain_timeout: 9s\ndata_dir: /tmp\n", &overrides)
-            .unwrap();
+    let config = GatewayConfig::parse(
+        "f",
+        "listen: 0.0.0.0:1\ndrain_timeout: 9s\ndata_dir: /tmp\n",
+        &overrides,
+    )
+    .unwrap();
     assert_eq!(config.listen.port(), 9);
     assert_eq!(config.drain_timeout, Duration::from_secs(5));
-    assert_eq!(config.operator_key, OperatorKeySource::File("/srv/w/operator.key".into()));
+    assert_eq!(
+        config.operator_key,
+        OperatorKeySource::File("/srv/w/operator.key".into())
+    );
 }
 
 #[test]
 fn inline_operator_key_is_redacted() {
     let key = "0123456789abcdef0123456789abcdef".to_owned();
-    let overrides = GatewayOverrides { operator_key: Some(key.clone()), ..GatewayOverrides::default() };
+    let overrides = GatewayOverrides {
+        operator_key: Some(key.clone()),
+        ..GatewayOverrides::default()
+    };
     let config = GatewayConfig::parse("f", "", &overrides).unwrap();
     assert!(!config.dump().contains(&key));
     assert!(!format!("{config:?} {overrides:?}").contains(&key));
@@ -168,23 +225,35 @@ fn public_url_requires_https_host_without_path() {
     let of = |text: &str| PublicUrl::from_listen_address(text.parse().unwrap()).to_string();
     assert_eq!(of("0.0.0.0:8443"), "https://localhost:8443");
     assert_eq!(of("[::1]:443"), "https://[::1]");
-    for text in
-        ["http://a", "gw.example", "https://", "https://a/b", "https://u@a", "https://a:0", "https://a:"]
-    {
+    for text in [
+        "http://a",
+        "gw.example",
+        "https://",
+        "https://a/b",
+        "https://u@a",
+        "https://a:0",
+        "https://a:",
+    ] {
         assert!(text.parse::<PublicUrl>().is_err(), "{text}");
     }
 }
 
 #[test]
 fn dump_omits_store_password_but_keeps_password_file() {
-    let text = "store: postgres://ann:in-url@db.example/warren\nstore_password_file: /run/secrets/db\n";
+    let text =
+        "store: postgres://ann:in-url@db.example/warren\nstore_password_file: /run/secrets/db\n";
     let config = parse(text).unwrap();
     let dump = config.dump();
-    assert!(dump.contains("postgres://ann@db.example/warren") && dump.contains("/run/secrets/db"), "{dump}");
+    assert!(
+        dump.contains("postgres://ann@db.example/warren") && dump.contains("/run/secrets/db"),
+        "{dump}"
+    );
     assert!(!format!("{dump}{config:?}").contains("in-url"));
     assert_eq!(parse(&dump).unwrap(), config);
-    let overrides =
-        GatewayOverrides { store_password: Some("from-env".into()), ..GatewayOverrides::default() };
+    let overrides = GatewayOverrides {
+        store_password: Some("from-env".into()),
+        ..GatewayOverrides::default()
+    };
     let config = GatewayConfig::parse("f", text, &overrides).unwrap();
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("from-env"));
     let error = parse("store_password_file: /run/secrets/db\n").unwrap_err();
@@ -195,7 +264,8 @@ fn dump_omits_store_password_but_keeps_password_file() {
 fn otlp_settings_are_validated_with_the_config() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
-    let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
+    let authority =
+        warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     fs::write(path("ca.pem"), authority.bundle_pem()).unwrap();
     fs::write(path("token"), "Bearer hush\n").unwrap();
     let otlp = |ca: &str| GatewayOverrides {
@@ -203,24 +273,34 @@ fn otlp_settings_are_validated_with_the_config() {
             flags: vec![format!("authorization=@{}", path("token"))],
             environment: None,
         },
-        ..GatewayOverrides::default().with(json!({"otlp.endpoint": "https://otel", "otlp.ca": path(ca)}))
+        ..GatewayOverrides::default()
+            .with(json!({"otlp.endpoint": "https://otel", "otlp.ca": path(ca)}))
     };
     let overrides = otlp("ca.pem");
     let config = GatewayConfig::parse("f", "", &overrides).unwrap();
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("hush"));
 
-    for (ca, expected) in [("none.pem", "otlp.ca: failed to read"), ("token", "no CA certificates found")] {
+    for (ca, expected) in [
+        ("none.pem", "otlp.ca: failed to read"),
+        ("token", "no CA certificates found"),
+    ] {
         let overrides = otlp(ca);
-        let error_text = GatewayConfig::parse("f", "listen: x\n", &overrides).unwrap_err().to_string();
-        assert!(error_text.contains("2 errors") && error_text.contains(expected), "{error_text}");
+        let error_text = GatewayConfig::parse("f", "listen: x\n", &overrides)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error_text.contains("2 errors") && error_text.contains(expected),
+            "{error_text}"
+        );
     }
 }
 
 #[test]
 fn domain_that_conflicts_with_gateway_hostname_is_rejected() {
     let error_text =
-        |text: &str| match GatewayConfig::parse("gateway.yaml", text, &GatewayOverrides::default()) {
+        |text: &str| match GatewayConfig::parse("gateway.yaml", text, &GatewayOverrides::default())
+        {
             Ok(_) => String::new(),
             Err(error) => error.to_string(),
         };
@@ -229,9 +309,11 @@ fn domain_that_conflicts_with_gateway_hostname_is_rejected() {
         "{public_url: 'https://gw--prod.example.com', domain: example.com}",
         "{public_url: 'https://gw.example.com', aliases: [a.b.apps.example.com], domain: apps.example.com}",
     ] {
-        assert!(error_text(conflicting).contains("choose a different domain"), "{conflicting}");
+        assert!(
+            error_text(conflicting).contains("choose a different domain"),
+            "{conflicting}"
+        );
     }
-    let valid =
-        "{public_url: 'https://gw.example.com', aliases: ['*.site-1.example.com'], domain: example.com}";
+    let valid = "{public_url: 'https://gw.example.com', aliases: ['*.site-1.example.com'], domain: example.com}";
     assert_eq!(error_text(valid), "");
 }

@@ -104,8 +104,15 @@ impl PublicUrl {
     /// The URL of a listening socket. If it listens on every address, the URL uses `localhost`.
     pub fn from_listen_address(address: SocketAddr) -> Self {
         let ip = address.ip();
-        let host = if ip.is_unspecified() { "localhost".to_owned() } else { ip.to_string() };
-        Self { host, port: address.port() }
+        let host = if ip.is_unspecified() {
+            "localhost".to_owned()
+        } else {
+            ip.to_string()
+        };
+        Self {
+            host,
+            port: address.port(),
+        }
     }
 
     pub fn host(&self) -> &str {
@@ -123,9 +130,16 @@ impl FromStr for PublicUrl {
     fn from_str(text: &str) -> Result<Self, ConfigValueError> {
         let invalid = || ConfigValueError::Url(text.to_owned());
         let authority = text.strip_prefix("https://").ok_or_else(invalid)?;
-        let authority: hyper::http::uri::Authority =
-            authority.strip_suffix('/').unwrap_or(authority).parse().map_err(|_| invalid())?;
-        let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+        let authority: hyper::http::uri::Authority = authority
+            .strip_suffix('/')
+            .unwrap_or(authority)
+            .parse()
+            .map_err(|_| invalid())?;
+        let host = authority
+            .host()
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .to_ascii_lowercase();
         let port = url_port(authority.as_str(), 443).ok_or_else(invalid)?;
         if host.is_empty() || authority.as_str().contains('@') {
             return Err(invalid());
@@ -154,14 +168,26 @@ impl FromStr for Alias {
         }
         // Accepts the same hosts as a URL does.
         let url: PublicUrl = format!("https://{text}").parse().map_err(|_| invalid())?;
-        if url.host().eq_ignore_ascii_case(text) { Ok(Self(url.host)) } else { Err(invalid()) }
+        if url.host().eq_ignore_ascii_case(text) {
+            Ok(Self(url.host))
+        } else {
+            Err(invalid())
+        }
     }
 }
 
 impl fmt::Display for PublicUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (open, close) = if self.host.contains(':') { ("[", "]") } else { ("", "") };
+        let (open, close) = if self.host.contains(':') {
+            ("[", "]")
+        } else {
+            ("", "")
+        };
         write!(f, "https://{open}{}{close}", self.host)?;
-        if self.port == 443 { Ok(()) } else { write!(f, ":{}", self.port) }
+        if self.port == 443 {
+            Ok(())
+        } else {
+            write!(f, ":{}", self.port)
+        }
     }
 }

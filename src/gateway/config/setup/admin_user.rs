@@ -11,7 +11,8 @@ use warren_core::id::{Name, UserId};
 use warren_identity::{bearer_secret, owner_only_file};
 use warren_net::text_file;
 use warren_store::{
-    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit_writer, clock::now_s,
+    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit_writer,
+    clock::now_s,
 };
 
 use super::{SetupError, ca_rotation::LOCAL_ADMIN_ACTOR};
@@ -22,14 +23,19 @@ pub(super) const TOKEN_FILE: &str = "admin.token";
 const ADMIN_NAME: &str = "admin";
 
 /// Creates the initial admin user if there are no users yet.
-pub(super) async fn create_initial_admin(store: &Store, token_path: &Path) -> Result<(), SetupError> {
+pub(super) async fn create_initial_admin(
+    store: &Store,
+    token_path: &Path,
+) -> Result<(), SetupError> {
     if !store.users().list().await?.is_empty() {
         return Ok(());
     }
     // Write the file first: a crash in between must not leave a user with an unknown token.
     let hash = write_new_token(token_path)?;
     match store.users().create(&new_admin_record(hash)).await {
-        Ok(()) => info!(path = %token_path.display(), "created the admin user and wrote its token file"),
+        Ok(()) => {
+            info!(path = %token_path.display(), "created the admin user and wrote its token file")
+        }
         // Another gateway on the same store created the user first, so this token is not valid.
         Err(StoreError::AlreadyExists { .. }) => {
             fs::remove_file(token_path).map_err(|source| SetupError::Io {
@@ -52,12 +58,18 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
         source,
     })?;
     let token = text.trim();
-    let is_valid = token.strip_prefix(bearer_secret::PREFIX).is_some_and(|random| {
-        (32..=200).contains(&random.len())
-            && random.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    });
+    let is_valid = token
+        .strip_prefix(bearer_secret::PREFIX)
+        .is_some_and(|random| {
+            (32..=200).contains(&random.len())
+                && random
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        });
     if !is_valid {
-        return Err(SetupError::InvalidAdminToken { path: path.to_owned() });
+        return Err(SetupError::InvalidAdminToken {
+            path: path.to_owned(),
+        });
     }
     let hash = bearer_secret::hash_secret(token);
     if store.users().get_by_token(&hash).await?.is_some() {
@@ -66,7 +78,14 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
     match store.users().upsert(&new_admin_record(hash)).await {
         Ok(()) => {
             info!(path = %path.display(), "set the admin user's token from a file");
-            audit_writer::write(store, LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok").await;
+            audit_writer::write(
+                store,
+                LOCAL_ADMIN_ACTOR,
+                "users.reset-token",
+                ADMIN_NAME,
+                "ok",
+            )
+            .await;
         }
         // Another gateway on the same store has just done this.
         Err(StoreError::AlreadyExists { .. }) => {}
@@ -101,7 +120,14 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
     let token_path = config.data_dir.join(TOKEN_FILE);
     let user = new_admin_record(write_new_token(&token_path)?);
     store.users().upsert(&user).await?;
-    audit_writer::write(&store, LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok").await;
+    audit_writer::write(
+        &store,
+        LOCAL_ADMIN_ACTOR,
+        "users.reset-token",
+        ADMIN_NAME,
+        "ok",
+    )
+    .await;
     store.close().await;
     Ok(token_path)
 }
@@ -109,7 +135,8 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
 /// Generates a token, writes it to `path` and returns its hash.
 fn write_new_token(path: &Path) -> Result<[u8; 32], SetupError> {
     let token = bearer_secret::generate_secret();
-    owner_only_file::write_private(path, format!("{token}\n").as_bytes()).map_err(SetupError::AdminToken)?;
+    owner_only_file::write_private(path, format!("{token}\n").as_bytes())
+        .map_err(SetupError::AdminToken)?;
     Ok(bearer_secret::hash_secret(&token))
 }
 
@@ -124,7 +151,11 @@ fn new_admin_record(hash: [u8; 32]) -> UserRecord {
         role: UserRole::Admin,
         scope: Scope::All,
         created_s,
-        token: UserToken { hash, created_s, expires_s: None },
+        token: UserToken {
+            hash,
+            created_s,
+            expires_s: None,
+        },
         previous_token: None,
         creator: None,
     }

@@ -78,7 +78,13 @@ const fn initial_generation() -> u64 {
 impl StoredCa {
     pub(super) fn new(root: StoredRoot) -> Self {
         let (cross_certificates, former_roots) = Default::default();
-        Self { root, generation: initial_generation(), next: None, cross_certificates, former_roots }
+        Self {
+            root,
+            generation: initial_generation(),
+            next: None,
+            cross_certificates,
+            former_roots,
+        }
     }
 
     pub(super) fn from_json(text: &str) -> Result<Self, SetupError> {
@@ -91,41 +97,85 @@ impl StoredCa {
 
     /// Starts a rotation by adding the next root. Returns `None` if one is already in progress.
     pub(super) fn begin_rotation(self, new_root: StoredRoot) -> Option<Self> {
-        let next = Some(NextRoot { root: new_root, signs: false });
-        self.next.is_none().then_some(Self { next, generation: self.generation + 1, ..self })
+        let next = Some(NextRoot {
+            root: new_root,
+            signs: false,
+        });
+        self.next.is_none().then_some(Self {
+            next,
+            generation: self.generation + 1,
+            ..self
+        })
     }
 
     /// Advances a rotation so that the new root signs agent certificates. Returns `None` if it already does
     /// or no rotation is in progress.
     pub(super) fn start_signing_with_new_root(self) -> Option<Self> {
         let next = self.next.filter(|next| !next.signs)?;
-        let next = Some(NextRoot { signs: true, ..next });
-        Some(Self { next, generation: self.generation + 1, ..self })
+        let next = Some(NextRoot {
+            signs: true,
+            ..next
+        });
+        Some(Self {
+            next,
+            generation: self.generation + 1,
+            ..self
+        })
     }
 
     /// Replaces the active root with the next one, which it cross-signs first.
     pub(super) fn finish_rotation(self, operator_key: &OperatorKey) -> Result<Self, SetupError> {
         let root = self.next.ok_or(SetupError::NoRotation)?.root;
         let mut cross_certificates = self.cross_certificates;
-        cross_certificates
-            .insert(0, self.root.decrypt(operator_key)?.cross_sign(&root.decrypt(operator_key)?)?);
+        cross_certificates.insert(
+            0,
+            self.root
+                .decrypt(operator_key)?
+                .cross_sign(&root.decrypt(operator_key)?)?,
+        );
         cross_certificates.truncate(MAX_CROSS_CERTIFICATES);
         let roots = std::iter::once(self.root.certificate_pem).chain(self.former_roots);
         let former_roots = roots.take(MAX_CROSS_CERTIFICATES).collect();
-        Ok(Self { root, generation: self.generation + 1, next: None, cross_certificates, former_roots })
+        Ok(Self {
+            root,
+            generation: self.generation + 1,
+            next: None,
+            cross_certificates,
+            former_roots,
+        })
     }
 }
 
 impl StoredRoot {
-    pub(super) fn generate(operator_key: &OperatorKey, now: SystemTime) -> Result<Self, SetupError> {
-        let SealedCa { sealed_key, certificate_pem } =
-            CertificateAuthority::generate(now)?.export(operator_key)?;
-        Ok(Self { sealed_key, certificate_pem })
+    pub(super) fn generate(
+        operator_key: &OperatorKey,
+        now: SystemTime,
+    ) -> Result<Self, SetupError> {
+        let SealedCa {
+            sealed_key,
+            certificate_pem,
+        } = CertificateAuthority::generate(now)?.export(operator_key)?;
+        Ok(Self {
+            sealed_key,
+            certificate_pem,
+        })
     }
 
-    pub(super) fn decrypt(&self, operator_key: &OperatorKey) -> Result<CertificateAuthority, SetupError> {
-        let Self { sealed_key, certificate_pem } = self.clone();
-        Ok(CertificateAuthority::import(&SealedCa { sealed_key, certificate_pem }, operator_key)?)
+    pub(super) fn decrypt(
+        &self,
+        operator_key: &OperatorKey,
+    ) -> Result<CertificateAuthority, SetupError> {
+        let Self {
+            sealed_key,
+            certificate_pem,
+        } = self.clone();
+        Ok(CertificateAuthority::import(
+            &SealedCa {
+                sealed_key,
+                certificate_pem,
+            },
+            operator_key,
+        )?)
     }
 }
 
@@ -165,34 +215,54 @@ impl Ca {
         let text = match store.settings().get(CA_SETTING).await? {
             Some(text) => text,
             None => {
-                let generated = StoredCa::new(StoredRoot::generate(&operator_key, now)?).to_json()?;
-                store.settings().get_or_insert(CA_SETTING, &generated).await?
+                let generated =
+                    StoredCa::new(StoredRoot::generate(&operator_key, now)?).to_json()?;
+                store
+                    .settings()
+                    .get_or_insert(CA_SETTING, &generated)
+                    .await?
             }
         };
         let current = CaSnapshot::from_stored(StoredCa::from_json(&text)?, &operator_key)?;
         let trust = TrustStore::from_pem(&current.bundle_pem())?;
         if let Err(error) = write_public_file(path, &current.bundle_pem()) {
-            warn!(error = &error as &dyn Error, "failed to write the CA certificate file, retrying");
+            warn!(
+                error = &error as &dyn Error,
+                "failed to write the CA certificate file, retrying"
+            );
         }
         let current = ArcSwap::from_pointee(current);
-        Ok(Self(Arc::new(CaInner { operator_key, current, trust, bundle_path: path.to_owned() })))
+        Ok(Self(Arc::new(CaInner {
+            operator_key,
+            current,
+            trust,
+            bundle_path: path.to_owned(),
+        })))
     }
 
     /// Reloads the CA from the store. Returns whether its generation has changed.
     pub async fn reload(&self, store: &Store) -> Result<bool, SetupError> {
-        let text =
-            store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
+        let text = store
+            .settings()
+            .get(CA_SETTING)
+            .await?
+            .ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
         let stored = StoredCa::from_json(&text)?;
         // Re-encrypting with another operator key changes the setting but not the generation.
         let has_changed = stored.generation != self.current().generation;
         if has_changed {
             let current = CaSnapshot::from_stored(stored, &self.0.operator_key)?;
-            self.0.trust.swap(tls::roots_from_pem(&current.bundle_pem())?)?;
+            self.0
+                .trust
+                .swap(tls::roots_from_pem(&current.bundle_pem())?)?;
             self.0.current.store(Arc::new(current));
         }
         // The file is only for users, so a full disk must not hold up a rotation. The next call retries.
         if let Err(error) = write_public_file(&self.0.bundle_path, &self.current().bundle_pem()) {
-            debug!(error = &error as &dyn Error, "failed to write the CA certificate file");
+            debug!(
+                error = &error as &dyn Error,
+                "failed to write the CA certificate file"
+            );
         }
         Ok(has_changed)
     }
@@ -256,7 +326,8 @@ impl CaSnapshot {
         now: SystemTime,
         lifetime: Duration,
     ) -> Result<IssuedCertificate, CaError> {
-        self.agent_issuer.issue_agent(request, group, agent, now, lifetime)
+        self.agent_issuer
+            .issue_agent(request, group, agent, now, lifetime)
     }
 
     /// Issues a gateway certificate and generates its private key.
@@ -271,7 +342,9 @@ impl CaSnapshot {
         now: SystemTime,
         lifetime: Duration,
     ) -> Result<(IssuedCertificate, PrivateKey), CaError> {
-        let (mut issued, key) = self.gateway_issuer.issue_gateway(gateway, names, now, lifetime)?;
+        let (mut issued, key) = self
+            .gateway_issuer
+            .issue_gateway(gateway, names, now, lifetime)?;
         issued.pem += &self.cross_chain;
         Ok((issued, key))
     }

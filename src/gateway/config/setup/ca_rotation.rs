@@ -62,22 +62,35 @@ pub struct PendingRotationAgent {
 impl RotationStatus {
     async fn load(store: &Store, stored: &StoredCa) -> Result<Self, SetupError> {
         let stage = match &stored.next {
-            None => return Ok(Self { stage: RotationStage::Idle, pending_agents: Vec::new() }),
+            None => {
+                return Ok(Self {
+                    stage: RotationStage::Idle,
+                    pending_agents: Vec::new(),
+                });
+            }
             Some(next) if next.signs => RotationStage::Signing,
             Some(_) => RotationStage::Distributing,
         };
         let now_s = now_s();
         let is_pending = |agent: &&AgentRecord| {
-            agent.is_admitted() && agent.not_after_s > now_s && agent.ca_generation < stored.generation
+            agent.is_admitted()
+                && agent.not_after_s > now_s
+                && agent.ca_generation < stored.generation
         };
         let agents = store.agents().list().await?;
-        let pending_agents = agents.iter().filter(is_pending).map(|agent| PendingRotationAgent {
-            agent: agent.id,
-            name: agent.name.clone(),
-            group: agent.group,
-            certificate_expires_s: agent.not_after_s,
-        });
-        Ok(Self { stage, pending_agents: pending_agents.collect() })
+        let pending_agents = agents
+            .iter()
+            .filter(is_pending)
+            .map(|agent| PendingRotationAgent {
+                agent: agent.id,
+                name: agent.name.clone(),
+                group: agent.group,
+                certificate_expires_s: agent.not_after_s,
+            });
+        Ok(Self {
+            stage,
+            pending_agents: pending_agents.collect(),
+        })
     }
 }
 
@@ -105,8 +118,14 @@ async fn run_rotation_command(
     config: &GatewayConfig,
     command: RotationCommand,
 ) -> Result<RotationStatus, SetupError> {
-    let no_gateway = || SetupError::NotInitialized { path: config.data_dir.clone() };
-    let text = store.settings().get(CA_SETTING).await?.ok_or_else(no_gateway)?;
+    let no_gateway = || SetupError::NotInitialized {
+        path: config.data_dir.clone(),
+    };
+    let text = store
+        .settings()
+        .get(CA_SETTING)
+        .await?
+        .ok_or_else(no_gateway)?;
     let stored = StoredCa::from_json(&text)?;
     let (action, updated) = match command {
         RotationCommand::Status => return RotationStatus::load(store, &stored).await,
@@ -118,22 +137,42 @@ async fn run_rotation_command(
             // Verify the key first: no gateway could decrypt a new root encrypted with the wrong one.
             stored.root.decrypt(&operator)?;
             let updated = StoredRoot::generate(&operator, SystemTime::now())?;
-            ("ca.begin-rotation", stored.begin_rotation(updated).ok_or(SetupError::RotationInProgress)?)
+            (
+                "ca.begin-rotation",
+                stored
+                    .begin_rotation(updated)
+                    .ok_or(SetupError::RotationInProgress)?,
+            )
         }
         RotationCommand::Finish { force } => {
-            let RotationStatus { stage, pending_agents } = RotationStatus::load(store, &stored).await?;
+            let RotationStatus {
+                stage,
+                pending_agents,
+            } = RotationStatus::load(store, &stored).await?;
             let is_complete = stage == RotationStage::Signing && pending_agents.is_empty();
-            let updated = stored.finish_rotation(&load_operator_key(&config.operator_key, true)?)?;
+            let updated =
+                stored.finish_rotation(&load_operator_key(&config.operator_key, true)?)?;
             if !is_complete && !force {
-                return Err(SetupError::RotationIncomplete { stage, behind: pending_agents.len() });
+                return Err(SetupError::RotationIncomplete {
+                    stage,
+                    behind: pending_agents.len(),
+                });
             }
             ("ca.finish-rotation", updated)
         }
     };
-    if !store.settings().compare_and_swap(CA_SETTING, &text, &updated.to_json()?).await? {
+    if !store
+        .settings()
+        .compare_and_swap(CA_SETTING, &text, &updated.to_json()?)
+        .await?
+    {
         return Err(SetupError::ConcurrentUpdate);
     }
-    let audit_subject = if command == (RotationCommand::Finish { force: true }) { "forced" } else { "" };
+    let audit_subject = if command == (RotationCommand::Finish { force: true }) {
+        "forced"
+    } else {
+        ""
+    };
     audit_writer::write(store, LOCAL_ADMIN_ACTOR, action, audit_subject, "ok").await;
     RotationStatus::load(store, &updated).await
 }
@@ -147,12 +186,23 @@ pub async fn advance_rotation(store: &Store, ca: &Ca) -> Result<(), SetupError> 
     if !ca.current().is_distributing_new_root() {
         return Ok(());
     }
-    let text =
-        store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
+    let text = store
+        .settings()
+        .get(CA_SETTING)
+        .await?
+        .ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
     let stored = StoredCa::from_json(&text)?;
-    let Some(updated) = stored.clone().start_signing_with_new_root() else { return Ok(()) };
-    if RotationStatus::load(store, &stored).await?.pending_agents.is_empty()
-        && store.settings().compare_and_swap(CA_SETTING, &text, &updated.to_json()?).await?
+    let Some(updated) = stored.clone().start_signing_with_new_root() else {
+        return Ok(());
+    };
+    if RotationStatus::load(store, &stored)
+        .await?
+        .pending_agents
+        .is_empty()
+        && store
+            .settings()
+            .compare_and_swap(CA_SETTING, &text, &updated.to_json()?)
+            .await?
     {
         info!("all agents trust the new CA, which now issues agent certificates");
         ca.reload(store).await?;

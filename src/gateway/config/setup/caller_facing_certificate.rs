@@ -19,7 +19,10 @@ pub enum CallerCertificateError {
     #[error("failed to read `{}`", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("certificate `{}` does not match key `{}`, or one of them is not valid PEM", files.certificate.display(), files.key.display())]
-    Invalid { files: CertificateFiles, source: TlsError },
+    Invalid {
+        files: CertificateFiles,
+        source: TlsError,
+    },
 }
 
 /// The caller-facing certificate and its key. Cheap to clone.
@@ -39,10 +42,17 @@ impl CallerCertificate {
     /// Fails if a file cannot be read or parsed, or if the key does not match the certificate.
     pub fn open(files: CertificateFiles) -> Result<Self, CallerCertificateError> {
         let certificate = read_file(&files.certificate)?;
-        let invalid = |source| CallerCertificateError::Invalid { files: files.clone(), source };
+        let invalid = |source| CallerCertificateError::Invalid {
+            files: files.clone(),
+            source,
+        };
         let key = SwappableKey::key_from_pem(&read_file(&files.key)?).map_err(invalid)?;
         let key = SwappableKey::new(&certificate, key).map_err(invalid)?;
-        Ok(Self { key, files, loaded_pem: Arc::new(Mutex::new(certificate)) })
+        Ok(Self {
+            key,
+            files,
+            loaded_pem: Arc::new(Mutex::new(certificate)),
+        })
     }
 
     /// Reloads the certificate and key if the certificate file has changed. Returns whether it has.
@@ -57,7 +67,10 @@ impl CallerCertificate {
         if certificate == *loaded_pem {
             return Ok(false);
         }
-        let invalid = |source| CallerCertificateError::Invalid { files: self.files.clone(), source };
+        let invalid = |source| CallerCertificateError::Invalid {
+            files: self.files.clone(),
+            source,
+        };
         let key = SwappableKey::key_from_pem(&read_file(&self.files.key)?).map_err(invalid)?;
         self.key.swap(&certificate, key).map_err(invalid)?;
         *loaded_pem = certificate;
@@ -66,7 +79,10 @@ impl CallerCertificate {
 }
 
 fn read_file(path: &Path) -> Result<String, CallerCertificateError> {
-    text_file::read(path).map_err(|source| CallerCertificateError::Read { path: path.to_owned(), source })
+    text_file::read(path).map_err(|source| CallerCertificateError::Read {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 #[cfg(test)]
@@ -83,7 +99,9 @@ mod tests {
         let gateway = GatewayId::from_random(1);
         let names = ["gateway.example.com".to_owned()];
         let lifetime = warren_identity::ca::GATEWAY_LIFETIME;
-        let (issued, key) = authority.issue_gateway(gateway, &names, SystemTime::now(), lifetime).unwrap();
+        let (issued, key) = authority
+            .issue_gateway(gateway, &names, SystemTime::now(), lifetime)
+            .unwrap();
         std::fs::write(dir.join("tls.crt"), issued.pem).unwrap();
         if with_key {
             let path = dir.join("tls.key");
@@ -96,13 +114,18 @@ mod tests {
     fn renewed_certificate_is_used_once_its_key_matches() {
         let dir = tempfile::tempdir().unwrap();
         write_certificate(dir.path(), true);
-        let files =
-            CertificateFiles { certificate: dir.path().join("tls.crt"), key: dir.path().join("tls.key") };
+        let files = CertificateFiles {
+            certificate: dir.path().join("tls.crt"),
+            key: dir.path().join("tls.key"),
+        };
         let caller = CallerCertificate::open(files).unwrap();
         let first = caller.key.leaf();
         assert!(!caller.reload().unwrap());
         write_certificate(dir.path(), false);
-        assert!(matches!(caller.reload(), Err(CallerCertificateError::Invalid { .. })));
+        assert!(matches!(
+            caller.reload(),
+            Err(CallerCertificateError::Invalid { .. })
+        ));
         assert_eq!(caller.key.leaf(), first);
         write_certificate(dir.path(), true);
         assert!(caller.reload().unwrap());

@@ -29,13 +29,23 @@ pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<Str
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
     let seal = |root: StoredRoot| {
         let added = root.decrypt(&key)?.export(&new_key)?.sealed_key;
-        Ok(StoredRoot { sealed_key: append_ciphertext(&root.sealed_key, &new_key, &added), ..root })
+        Ok(StoredRoot {
+            sealed_key: append_ciphertext(&root.sealed_key, &new_key, &added),
+            ..root
+        })
     };
     let seal_token_key = |sealed: &str| {
         let added = TokenKey::import(sealed, &key)?.export(&new_key)?;
         Ok(append_ciphertext(sealed, &new_key, &added))
     };
-    update_secrets(config, "operator-key.add", &new_key.fingerprint(), seal, seal_token_key).await?;
+    update_secrets(
+        config,
+        "operator-key.add",
+        &new_key.fingerprint(),
+        seal,
+        seal_token_key,
+    )
+    .await?;
     Ok(new_key.fingerprint())
 }
 
@@ -51,13 +61,23 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
     let current_ciphertext = |sealed: &str| key.find_own_ciphertext(sealed).to_owned();
     let keep = |root: StoredRoot| {
         root.decrypt(&key)?;
-        Ok(StoredRoot { sealed_key: current_ciphertext(&root.sealed_key), ..root })
+        Ok(StoredRoot {
+            sealed_key: current_ciphertext(&root.sealed_key),
+            ..root
+        })
     };
     let keep_token_key = |sealed: &str| {
         TokenKey::import(sealed, &key)?;
         Ok(current_ciphertext(sealed))
     };
-    update_secrets(config, "operator-key.drop-others", &key.fingerprint(), keep, keep_token_key).await?;
+    update_secrets(
+        config,
+        "operator-key.drop-others",
+        &key.fingerprint(),
+        keep,
+        keep_token_key,
+    )
+    .await?;
     Ok(key.fingerprint())
 }
 
@@ -82,7 +102,9 @@ async fn update_secrets(
     let store = Store::open_existing(&config.store).await?;
     let read = async |name| {
         let text = store.settings().get(name).await?;
-        text.ok_or_else(|| SetupError::NotInitialized { path: config.data_dir.clone() })
+        text.ok_or_else(|| SetupError::NotInitialized {
+            path: config.data_dir.clone(),
+        })
     };
     let authority = read(CA_SETTING).await?;
     let token_key = read(TOKEN_KEY_SETTING).await?;
@@ -93,10 +115,19 @@ async fn update_secrets(
     }
     let changed = [
         (CA_SETTING, authority, stored.to_json()?),
-        (TOKEN_KEY_SETTING, token_key.clone(), change_token_key(&token_key)?),
+        (
+            TOKEN_KEY_SETTING,
+            token_key.clone(),
+            change_token_key(&token_key)?,
+        ),
     ];
     for (name, before, after) in changed {
-        if before != after && !store.settings().compare_and_swap(name, &before, &after).await? {
+        if before != after
+            && !store
+                .settings()
+                .compare_and_swap(name, &before, &after)
+                .await?
+        {
             return Err(SetupError::ConcurrentUpdate);
         }
     }

@@ -34,13 +34,21 @@ async fn second_start_reuses_id_keys_and_admin() {
     assert_eq!(roots(&first), roots(&second));
     assert_eq!(first.token_key.verifier(), second.token_key.verifier());
     assert_eq!(fs::read_to_string(&second.ca_path).unwrap(), roots(&second));
-    let user =
-        second.store.users().get_by_token(&bearer_secret::hash_secret(token.trim())).await.unwrap().unwrap();
+    let user = second
+        .store
+        .users()
+        .get_by_token(&bearer_secret::hash_secret(token.trim()))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((user.name.as_str(), user.role), ("admin", UserRole::Admin));
     assert_eq!(second.store.users().list().await.unwrap().len(), 1);
-    for (name, expected) in
-        [("", 0o700), ("operator.key", 0o600), ("gateway.db", 0o600), ("admin.token", 0o600)]
-    {
+    for (name, expected) in [
+        ("", 0o700),
+        ("operator.key", 0o600),
+        ("gateway.db", 0o600),
+        ("admin.token", 0o600),
+    ] {
         assert_eq!(file_mode(&config.data_dir.join(name)), expected, "{name}");
     }
 }
@@ -49,8 +57,10 @@ async fn second_start_reuses_id_keys_and_admin() {
 async fn admin_token_follows_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");
-    let config =
-        GatewayConfig { admin_token_file: Some(path.clone()), ..test_config(&dir.path().join("data")) };
+    let config = GatewayConfig {
+        admin_token_file: Some(path.clone()),
+        ..test_config(&dir.path().join("data"))
+    };
     let [first, second] = ["a", "b"].map(|letter| format!("wrn_{}", letter.repeat(32)));
     // A token that was replaced does not come back with an old file.
     let starts = [
@@ -61,16 +71,28 @@ async fn admin_token_follows_its_file() {
     ];
     for (in_file, current, other) in starts {
         fs::write(&path, format!("{in_file}\n")).unwrap();
-        let state = GatewayState::open(&config, SystemTime::now()).await.unwrap();
+        let state = GatewayState::open(&config, SystemTime::now())
+            .await
+            .unwrap();
         assert_eq!(state.token_path, path);
         for (token, is_valid) in [(current, true), (other, false)] {
-            let user = state.store.users().get_by_token(&bearer_secret::hash_secret(token)).await.unwrap();
+            let user = state
+                .store
+                .users()
+                .get_by_token(&bearer_secret::hash_secret(token))
+                .await
+                .unwrap();
             assert_eq!(user.is_some(), is_valid);
         }
     }
     fs::write(&path, "wrn_short").unwrap();
-    let error = GatewayState::open(&config, SystemTime::now()).await.unwrap_err();
-    assert!(matches!(error, SetupError::InvalidAdminToken { .. }), "{error}");
+    let error = GatewayState::open(&config, SystemTime::now())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, SetupError::InvalidAdminToken { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -79,28 +101,76 @@ async fn admin_token_can_be_reset_while_gateway_runs() {
     let config = test_config(&dir.path().join("data"));
     let none = reset_admin_token(&config).await.unwrap_err();
     assert!(matches!(none, SetupError::NotInitialized { .. }));
-    assert!(!config.data_dir.exists(), "a mistyped data directory is not created");
-    let running = GatewayState::open(&config, SystemTime::now()).await.unwrap();
-    let read = || fs::read_to_string(&running.token_path).unwrap().trim().to_owned();
+    assert!(
+        !config.data_dir.exists(),
+        "a mistyped data directory is not created"
+    );
+    let running = GatewayState::open(&config, SystemTime::now())
+        .await
+        .unwrap();
+    let read = || {
+        fs::read_to_string(&running.token_path)
+            .unwrap()
+            .trim()
+            .to_owned()
+    };
     let user_for_token = async |token: &str| {
-        running.store.users().get_by_token(&bearer_secret::hash_secret(token)).await.unwrap()
+        running
+            .store
+            .users()
+            .get_by_token(&bearer_secret::hash_secret(token))
+            .await
+            .unwrap()
     };
     let old_token = read();
     let users_before = running.store.users().list().await.unwrap();
     fs::remove_file(&running.token_path).unwrap();
-    assert_eq!(reset_admin_token(&config).await.unwrap(), running.token_path);
+    assert_eq!(
+        reset_admin_token(&config).await.unwrap(),
+        running.token_path
+    );
     assert_eq!(file_mode(&running.token_path), 0o600);
     assert!(user_for_token(&old_token).await.is_none());
     let user = user_for_token(&read()).await.unwrap();
-    assert_eq!(UserRecord { token: users_before[0].token, ..user }, users_before[0]);
-    let entry = running.store.audit_log().query(&AuditFilter::newest(1)).await.unwrap().remove(0);
-    assert_eq!((entry.action.as_str(), entry.subject.as_str()), ("users.reset-token", "admin"));
+    assert_eq!(
+        UserRecord {
+            token: users_before[0].token,
+            ..user
+        },
+        users_before[0]
+    );
+    let entry = running
+        .store
+        .audit_log()
+        .query(&AuditFilter::newest(1))
+        .await
+        .unwrap()
+        .remove(0);
+    assert_eq!(
+        (entry.action.as_str(), entry.subject.as_str()),
+        ("users.reset-token", "admin")
+    );
     // This also works after the user was deleted.
-    let other = UserRecord { name: "ann".parse().unwrap(), ..users_before[0].clone() };
-    let token = UserToken { hash: [9; 32], ..other.token };
-    let other = UserRecord { id: warren_core::id::UserId::from_random(9), token, ..other };
+    let other = UserRecord {
+        name: "ann".parse().unwrap(),
+        ..users_before[0].clone()
+    };
+    let token = UserToken {
+        hash: [9; 32],
+        ..other.token
+    };
+    let other = UserRecord {
+        id: warren_core::id::UserId::from_random(9),
+        token,
+        ..other
+    };
     running.store.users().create(&other).await.unwrap();
-    running.store.users().delete(users_before[0].id, now_s()).await.unwrap();
+    running
+        .store
+        .users()
+        .delete(users_before[0].id, now_s())
+        .await
+        .unwrap();
     reset_admin_token(&config).await.unwrap();
     assert_eq!(user_for_token(&read()).await.unwrap().role, UserRole::Admin);
 }
@@ -109,15 +179,31 @@ async fn admin_token_can_be_reset_while_gateway_runs() {
 async fn wrong_or_missing_operator_key_fails_startup() {
     let dir = tempfile::tempdir().unwrap();
     let config = test_config(dir.path());
-    GatewayState::open(&config, SystemTime::now()).await.unwrap();
+    GatewayState::open(&config, SystemTime::now())
+        .await
+        .unwrap();
     let other = "another operator key of the right length".to_owned();
-    let invalid = GatewayConfig { operator_key: OperatorKeySource::Inline(other), ..config.clone() };
-    let error = GatewayState::open(&invalid, SystemTime::now()).await.unwrap_err();
-    assert!(error_chain(&error).contains("was encrypted with operator key"), "{}", error_chain(&error));
+    let invalid = GatewayConfig {
+        operator_key: OperatorKeySource::Inline(other),
+        ..config.clone()
+    };
+    let error = GatewayState::open(&invalid, SystemTime::now())
+        .await
+        .unwrap_err();
+    assert!(
+        error_chain(&error).contains("was encrypted with operator key"),
+        "{}",
+        error_chain(&error)
+    );
     fs::remove_file(dir.path().join("operator.key")).unwrap();
-    let error = GatewayState::open(&config, SystemTime::now()).await.unwrap_err();
+    let error = GatewayState::open(&config, SystemTime::now())
+        .await
+        .unwrap_err();
     assert!(matches!(error, SetupError::OperatorKeyMissing { .. }));
-    assert!(!dir.path().join("operator.key").exists(), "no new key is created while encrypted secrets exist");
+    assert!(
+        !dir.path().join("operator.key").exists(),
+        "no new key is created while encrypted secrets exist"
+    );
 }
 
 /// Issues a certificate to `agent` and records it as in use. Returns the issuer's name.
@@ -128,7 +214,9 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
     let request = AgentCsr::parse(&PrivateKey::generate().unwrap().csr_der().unwrap()).unwrap();
     let now = SystemTime::now();
     let day = Duration::from_secs(86_400);
-    let issued = authority.issue_agent(&request, record.group, agent, now, day).unwrap();
+    let issued = authority
+        .issue_agent(&request, record.group, agent, now, day)
+        .unwrap();
     let expires_s = now_s() + day.as_secs();
     assert!(
         store
@@ -137,8 +225,17 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
             .await
             .unwrap()
     );
-    let presented = warren_store::AgentRecord { last_credential: issued.serial.clone(), ..record.clone() };
-    assert!(store.agents().swap_identity(&record, &presented).await.unwrap());
+    let presented = warren_store::AgentRecord {
+        last_credential: issued.serial.clone(),
+        ..record.clone()
+    };
+    assert!(
+        store
+            .agents()
+            .swap_identity(&record, &presented)
+            .await
+            .unwrap()
+    );
     issuer_name(&issued.der).unwrap()
 }
 
@@ -146,12 +243,18 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
 async fn ca_rotation_advances_as_agents_renew() {
     let dir = tempfile::tempdir().unwrap();
     let config = test_config(dir.path());
-    let none = rotate_ca(&config, RotationCommand::Begin).await.unwrap_err();
-    assert!(matches!(none, SetupError::Store(StoreError::NotInitialized { .. })), "{none}");
+    let none = rotate_ca(&config, RotationCommand::Begin)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(none, SetupError::Store(StoreError::NotInitialized { .. })),
+        "{none}"
+    );
     let now = SystemTime::now();
     let first = GatewayState::open(&config, now).await.unwrap();
-    let certificate =
-        first.issue_server_certificate(&"https://gw".parse().unwrap(), &[], config.listen, now).unwrap();
+    let certificate = first
+        .issue_server_certificate(&"https://gw".parse().unwrap(), &[], config.listen, now)
+        .unwrap();
     let gateways_root = || issuer_name(&certificate.key.leaf()).unwrap();
     let old = gateways_root();
     let agents = [1, 2].map(warren_store::testing::test_agent_id);
@@ -160,16 +263,31 @@ async fn ca_rotation_advances_as_agents_renew() {
         assert_eq!(renew_agent_certificate(&first, agent).await, old);
     }
     let rotate = async |step| rotate_ca(&config, step).await;
-    let pending_count = async || rotate(RotationCommand::Status).await.unwrap().pending_agents.len();
+    let pending_count = async || {
+        rotate(RotationCommand::Status)
+            .await
+            .unwrap()
+            .pending_agents
+            .len()
+    };
     let reload = async |gateway: &GatewayState| {
         gateway.ca.reload(&gateway.store).await.unwrap();
         advance_rotation(&gateway.store, &gateway.ca).await.unwrap();
         certificate.renew_if_due(now).unwrap();
     };
-    assert!(matches!(rotate(RotationCommand::Finish { force: true }).await, Err(SetupError::NoRotation)));
+    assert!(matches!(
+        rotate(RotationCommand::Finish { force: true }).await,
+        Err(SetupError::NoRotation)
+    ));
     let begun = rotate(RotationCommand::Begin).await.unwrap();
-    assert_eq!((begun.stage, begun.pending_agents.len()), (RotationStage::Distributing, 2));
-    assert!(matches!(rotate(RotationCommand::Begin).await, Err(SetupError::RotationInProgress)));
+    assert_eq!(
+        (begun.stage, begun.pending_agents.len()),
+        (RotationStage::Distributing, 2)
+    );
+    assert!(matches!(
+        rotate(RotationCommand::Begin).await,
+        Err(SetupError::RotationInProgress)
+    ));
     // A gateway that starts during the rotation loads the current stage.
     let second = GatewayState::open(&config, now).await.unwrap();
     reload(&first).await;
@@ -184,27 +302,59 @@ async fn ca_rotation_advances_as_agents_renew() {
     );
     reload(&first).await;
     assert_eq!(
-        (rotate(RotationCommand::Status).await.unwrap().stage, pending_count().await),
+        (
+            rotate(RotationCommand::Status).await.unwrap().stage,
+            pending_count().await
+        ),
         (RotationStage::Distributing, 1)
     );
     renew_agent_certificate(&second, agents[1]).await;
     reload(&second).await;
     reload(&first).await;
     assert_eq!(
-        (rotate(RotationCommand::Status).await.unwrap().stage, pending_count().await),
+        (
+            rotate(RotationCommand::Status).await.unwrap().stage,
+            pending_count().await
+        ),
         (RotationStage::Signing, 2)
     );
-    assert_eq!(gateways_root(), old, "clients still trust only the old root");
-    let early = rotate(RotationCommand::Finish { force: false }).await.unwrap_err();
-    assert!(matches!(early, SetupError::RotationIncomplete { behind: 2, .. }), "{early}");
+    assert_eq!(
+        gateways_root(),
+        old,
+        "clients still trust only the old root"
+    );
+    let early = rotate(RotationCommand::Finish { force: false })
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(early, SetupError::RotationIncomplete { behind: 2, .. }),
+        "{early}"
+    );
     let new = renew_agent_certificate(&first, agents[0]).await;
     assert_ne!(new, old);
     // The rotation does not wait for revoked agents.
-    first.store.agents().revoke(agents[1], now_s()).await.unwrap();
-    assert_eq!(rotate(RotationCommand::Finish { force: false }).await.unwrap().stage, RotationStage::Idle);
+    first
+        .store
+        .agents()
+        .revoke(agents[1], now_s())
+        .await
+        .unwrap();
+    assert_eq!(
+        rotate(RotationCommand::Finish { force: false })
+            .await
+            .unwrap()
+            .stage,
+        RotationStage::Idle
+    );
     reload(&first).await;
     assert_eq!(gateways_root(), new);
-    assert_eq!(fs::read_to_string(&first.ca_path).unwrap().matches("BEGIN").count(), 1);
+    assert_eq!(
+        fs::read_to_string(&first.ca_path)
+            .unwrap()
+            .matches("BEGIN")
+            .count(),
+        1
+    );
     assert_eq!(renew_agent_certificate(&first, agents[0]).await, new);
 }
 
@@ -213,10 +363,16 @@ async fn either_operator_key_works_during_key_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let old = test_config(&dir.path().join("data"));
     let path = dir.path().join("new.key");
-    let new = GatewayConfig { operator_key: OperatorKeySource::File(path.clone()), ..old.clone() };
+    let new = GatewayConfig {
+        operator_key: OperatorKeySource::File(path.clone()),
+        ..old.clone()
+    };
     let start = async |config: &GatewayConfig| {
         let started = GatewayState::open(config, SystemTime::now()).await?;
-        Ok::<_, SetupError>((started.ca.current().bundle_pem(), started.token_key.verifier()))
+        Ok::<_, SetupError>((
+            started.ca.current().bundle_pem(),
+            started.token_key.verifier(),
+        ))
     };
     let before = start(&old).await.unwrap();
     let added = add_operator_key(&old, &path).await.unwrap();
@@ -237,7 +393,10 @@ async fn either_operator_key_works_during_key_rotation() {
         "{}",
         error_chain(&error)
     );
-    assert!(drop_other_operator_keys(&old).await.is_err(), "no key could decrypt the secrets afterward");
+    assert!(
+        drop_other_operator_keys(&old).await.is_err(),
+        "no key could decrypt the secrets afterward"
+    );
     assert_eq!(start(&new).await.unwrap(), before);
     rotate_ca(&new, RotationCommand::Begin).await.unwrap();
 }
@@ -246,18 +405,35 @@ async fn either_operator_key_works_during_key_rotation() {
 async fn server_certificate_covers_all_names_and_renews() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now();
-    let state = GatewayState::open(&test_config(dir.path()), now).await.unwrap();
+    let state = GatewayState::open(&test_config(dir.path()), now)
+        .await
+        .unwrap();
     let url: PublicUrl = "https://gw.example:8443".parse().unwrap();
     let aliases = ["GW.internal", "10.0.3.7"].map(|alias| alias.parse().unwrap());
     let names = server_names(&url, &aliases, "0.0.0.0:443".parse().unwrap());
-    assert_eq!(names, ["localhost", "127.0.0.1", "gw.example", "gw.internal", "10.0.3.7"]);
+    assert_eq!(
+        names,
+        [
+            "localhost",
+            "127.0.0.1",
+            "gw.example",
+            "gw.internal",
+            "10.0.3.7"
+        ]
+    );
     for invalid in ["https://a", "a:443", "a/b", ""] {
         assert!(invalid.parse::<Alias>().is_err(), "{invalid}");
     }
     let listen = "10.0.0.1:443".parse().unwrap();
-    let certificate = state.issue_server_certificate(&url, &aliases, listen, now).unwrap();
+    let certificate = state
+        .issue_server_certificate(&url, &aliases, listen, now)
+        .unwrap();
     assert!(!certificate.renew_if_due(now).unwrap());
     let before = certificate.key.leaf();
-    assert!(certificate.renew_if_due(now + GATEWAY_LIFETIME / 2).unwrap());
+    assert!(
+        certificate
+            .renew_if_due(now + GATEWAY_LIFETIME / 2)
+            .unwrap()
+    );
     assert_ne!(certificate.key.leaf(), before);
 }

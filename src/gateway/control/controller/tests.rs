@@ -22,33 +22,72 @@ fn agent(number: u64) -> AgentId {
 }
 
 const fn at(ms: u64) -> Now {
-    Now { ms, unix_ms: ms, random: ms }
+    Now {
+        ms,
+        unix_ms: ms,
+        random: ms,
+    }
 }
 
 fn report(applied: u64, voters: &[u64]) -> AgentReport {
-    let voter = MemberInfo { role: Some(MembershipRole::Voter), ..MemberInfo::default() };
-    let members =
-        ReportedMembers::new(Arc::new(voters.iter().map(|number| (agent(*number), voter.clone())).collect()));
-    AgentReport { epoch: 1, applied, has_quorum: true, members, ..AgentReport::default() }
+    let voter = MemberInfo {
+        role: Some(MembershipRole::Voter),
+        ..MemberInfo::default()
+    };
+    let members = ReportedMembers::new(Arc::new(
+        voters
+            .iter()
+            .map(|number| (agent(*number), voter.clone()))
+            .collect(),
+    ));
+    AgentReport {
+        epoch: 1,
+        applied,
+        has_quorum: true,
+        members,
+        ..AgentReport::default()
+    }
 }
 
 /// Returns a controller whose store has an empty config and these voters.
 fn controller_of(voters: &[u64]) -> GroupController {
     let mut controller = GroupController::new(GROUP, Arc::new(TestKey));
-    let site = SiteRecord { membership: Membership::reported(&report(10, voters)), ..SiteRecord::default() };
-    controller.on_loaded(StoredState { site, ..StoredState::default() });
+    let site = SiteRecord {
+        membership: Membership::reported(&report(10, voters)),
+        ..SiteRecord::default()
+    };
+    controller.on_loaded(StoredState {
+        site,
+        ..StoredState::default()
+    });
     controller
 }
 
 fn connected(reports: Vec<(u64, AgentReport)>) -> Surroundings {
-    let contact =
-        |report| AgentContact { responding_ms: Some(0), report: Some(report), ..AgentContact::default() };
-    let local = reports.into_iter().map(|(number, report)| (agent(number), contact(report))).collect();
-    Surroundings { local, is_standalone: true, ..Surroundings::default() }
+    let contact = |report| AgentContact {
+        responding_ms: Some(0),
+        report: Some(report),
+        ..AgentContact::default()
+    };
+    let local = reports
+        .into_iter()
+        .map(|(number, report)| (agent(number), contact(report)))
+        .collect();
+    Surroundings {
+        local,
+        is_standalone: true,
+        ..Surroundings::default()
+    }
 }
 
 fn voters(controller: &GroupController) -> Vec<u64> {
-    controller.decision(at(0)).voters.voters.iter().map(|agent| agent.number()).collect()
+    controller
+        .decision(at(0))
+        .voters
+        .voters
+        .iter()
+        .map(|agent| agent.number())
+        .collect()
 }
 
 fn config_with_port(port: &str) -> SignedConfig {
@@ -63,10 +102,19 @@ fn config_with_port(port: &str) -> SignedConfig {
 #[test]
 fn voters_change_only_by_a_majority_of_the_unrevoked_ones() {
     let mut controller = controller_of(&[1, 2]);
-    controller.observe(connected(vec![(1, report(11, &[1, 2])), (2, report(99, &[2]))]), at(0));
+    controller.observe(
+        connected(vec![(1, report(11, &[1, 2])), (2, report(99, &[2]))]),
+        at(0),
+    );
     assert_eq!(voters(&controller), [1, 2]);
     let revoked = [agent(2)].into();
-    controller.observe(Surroundings { revoked, ..connected(vec![(1, report(12, &[1, 3]))]) }, at(1));
+    controller.observe(
+        Surroundings {
+            revoked,
+            ..connected(vec![(1, report(12, &[1, 3]))])
+        },
+        at(1),
+    );
     assert_eq!(voters(&controller), [1, 3]);
 }
 
@@ -74,10 +122,15 @@ fn voters_change_only_by_a_majority_of_the_unrevoked_ones() {
 fn minority_cannot_declare_resources_for_invented_members() {
     let mut controller = controller_of(&[1, 2, 3]);
     let mut members = Members::clone(&report(0, &[1, 7]).members.members);
-    let declaration =
-        QuickStartDeclaration { resource: "db".parse().unwrap(), target: "db:1".parse().unwrap() };
+    let declaration = QuickStartDeclaration {
+        resource: "db".parse().unwrap(),
+        target: "db:1".parse().unwrap(),
+    };
     members.get_mut(&agent(7)).unwrap().attributes.quick_start = Some(declaration);
-    let lie = AgentReport { members: ReportedMembers::new(Arc::new(members)), ..report(99, &[]) };
+    let lie = AgentReport {
+        members: ReportedMembers::new(Arc::new(members)),
+        ..report(99, &[])
+    };
     controller.observe(connected(vec![(1, lie.clone())]), at(0));
     assert!(controller.automatic_edit().is_none());
     controller.observe(connected(vec![(1, lie.clone()), (2, lie)]), at(1));
@@ -87,15 +140,40 @@ fn minority_cannot_declare_resources_for_invented_members() {
 #[test]
 fn agent_with_a_config_that_no_gateway_signed_gets_no_sessions() {
     let mut controller = controller_of(&[1]);
-    let foreign = RevisionInput { group: GroupId::from_random(2), ..testing::input_at(1) };
+    let foreign = RevisionInput {
+        group: GroupId::from_random(2),
+        ..testing::input_at(1)
+    };
     let forged = SignedConfig::default()
-        .edit(vec![config_with_port(":1").entries().next().unwrap().setting.clone()], foreign)
+        .edit(
+            vec![
+                config_with_port(":1")
+                    .entries()
+                    .next()
+                    .unwrap()
+                    .setting
+                    .clone(),
+            ],
+            foreign,
+        )
         .unwrap();
-    let surroundings = connected(vec![(1, AgentReport { config: forged.version(), ..report(11, &[1]) })]);
+    let surroundings = connected(vec![(
+        1,
+        AgentReport {
+            config: forged.version(),
+            ..report(11, &[1])
+        },
+    )]);
     controller.observe(surroundings.clone(), at(0));
     controller.finish_fetch(agent(1), Some(forged), at(1));
     controller.observe(surroundings, at(2));
-    assert_eq!((controller.config().revision(), controller.decision(at(2)).routable.len()), (0, 0));
+    assert_eq!(
+        (
+            controller.config().revision(),
+            controller.decision(at(2)).routable.len()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -103,13 +181,23 @@ fn agents_that_claim_to_be_ahead_delay_an_edit_only_briefly() {
     let mut controller = controller_of(&[1]);
     let mut edit = Edit::new(EditMode::Direct, at(0));
     edit.on_loaded(Some(&SignedConfig::default()));
-    let ahead = AgentReport { config: ConfigVersion { revision: 9, id: 9 }, ..report(0, &[]) };
+    let ahead = AgentReport {
+        config: ConfigVersion { revision: 9, id: 9 },
+        ..report(0, &[])
+    };
     let mut is_admitted = |ms, liar| {
-        controller.observe(connected(vec![(1, report(11, &[1])), (liar, ahead.clone())]), at(ms));
+        controller.observe(
+            connected(vec![(1, report(11, &[1])), (liar, ahead.clone())]),
+            at(ms),
+        );
         matches!(edit.next(&controller, at(ms)), EditStep::Prepare(_))
     };
     assert_eq!(
-        [is_admitted(0, 7), is_admitted(1_500, 8), is_admitted(FETCH_WAIT_MS, 9)],
+        [
+            is_admitted(0, 7),
+            is_admitted(1_500, 8),
+            is_admitted(FETCH_WAIT_MS, 9)
+        ],
         [false, false, true]
     );
 }
@@ -119,7 +207,13 @@ fn feature_level_is_checked_while_no_member_is_connected() {
     let mut controller = controller_of(&[1]);
     controller.observe(connected(vec![(1, report(11, &[1]))]), at(0));
     controller.observe(connected(Vec::new()), at(1));
-    let tier = Setting::Agent(agent(1), MemberSettings { tier: 1, ..MemberSettings::default() });
+    let tier = Setting::Agent(
+        agent(1),
+        MemberSettings {
+            tier: 1,
+            ..MemberSettings::default()
+        },
+    );
     let write = Edit::new(EditMode::Deferred, at(1)).propose(
         &controller,
         controller.config(),
@@ -139,10 +233,14 @@ fn restored_resource_waits_for_its_port_before_it_gives_it_up() {
         controller.observe(connected(Vec::new()), at(ms));
         for task in controller.poll(at(ms)) {
             if let Task::SaveConfig(write) = task {
-                attempts
-                    .push((ms >= PORT_WAIT_MS, write.next.resources().all(|(_, db)| db.listen.port == 0)));
-                controller
-                    .on_config_saved(&write, &CommitResult::AddressesTaken(vec!["db".parse().unwrap()]));
+                attempts.push((
+                    ms >= PORT_WAIT_MS,
+                    write.next.resources().all(|(_, db)| db.listen.port == 0),
+                ));
+                controller.on_config_saved(
+                    &write,
+                    &CommitResult::AddressesTaken(vec!["db".parse().unwrap()]),
+                );
             }
             controller.finish_store_task(true, at(ms));
         }
@@ -155,15 +253,27 @@ fn restored_resource_waits_for_its_port_before_it_gives_it_up() {
 #[test]
 fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_group() {
     let put = |name: &str, port: &str, callers| {
-        let resource = Resource { callers, ..Resource::new("db:1".parse().unwrap()) };
+        let resource = Resource {
+            callers,
+            ..Resource::new("db:1".parse().unwrap())
+        };
         Setting::resource(name.parse().unwrap(), resource, port.parse().unwrap())
     };
     let open = [("closed", ":1"), ("deleted", ":2"), ("kept", ":3")]
         .map(|(name, port)| put(name, port, SourceAcl::Open));
     let backup = testing::edited(&SignedConfig::default(), open.into());
     let deletion = Setting::Resource("deleted".parse().unwrap(), None);
-    let lost = vec![put("closed", ":1", SourceAcl::Token), deletion, put("lost", ":4", SourceAcl::Open)];
-    let stored = backup.edit(vec![put("new", ":4", SourceAcl::Open)], testing::input_at(9)).unwrap();
+    let lost = vec![
+        put("closed", ":1", SourceAcl::Token),
+        deletion,
+        put("lost", ":4", SourceAcl::Open),
+    ];
+    let stored = backup
+        .edit(
+            vec![put("new", ":4", SourceAcl::Open)],
+            testing::input_at(9),
+        )
+        .unwrap();
     let mut controller = controller_of(&[1]);
     controller.on_loaded(StoredState {
         config: Arc::new(stored),
@@ -172,7 +282,10 @@ fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_g
     });
     controller.finish_fetch(agent(1), Some(testing::edited(&backup, lost)), at(0));
     let suspended = controller.decision(at(0)).suspended;
-    assert!(suspended.iter().map(Name::as_str).eq(["closed", "deleted"]), "{suspended:?}");
+    assert!(
+        suspended.iter().map(Name::as_str).eq(["closed", "deleted"]),
+        "{suspended:?}"
+    );
 
     for ms in (0..2_000).step_by(250) {
         controller.observe(connected(Vec::new()), at(ms));
@@ -197,11 +310,20 @@ fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_g
 fn members_follow_the_voters_that_a_restored_store_has_learned() {
     let mut controller = controller_of(&[1, 2]);
     let mut own = report(20, &[1, 3]);
-    let statement = VoterStatement { group: GROUP, set: Membership::reported(&own).set };
+    let statement = VoterStatement {
+        group: GROUP,
+        set: Membership::reported(&own).set,
+    };
     own.known_voters = Some(Signed::new(statement, &TestKey));
     controller.observe(connected(vec![(1, own)]), at(0));
     assert_eq!(voters(&controller), [1, 3]);
-    assert!(controller.decision(at(0)).members.keys().eq(&[agent(1), agent(3)]));
+    assert!(
+        controller
+            .decision(at(0))
+            .members
+            .keys()
+            .eq(&[agent(1), agent(3)])
+    );
 }
 
 #[test]
@@ -215,12 +337,25 @@ fn conflicting_log_of_the_same_epoch_calls_for_a_new_epoch_whichever_is_longer()
     for (applied, seed) in [(5, 1), (50, 2)] {
         let mut controller = controller_of(&[1]);
         let mut other = with_log(applied, 2);
-        controller.observe(connected(vec![(1, with_log(10, 1)), (2, other.clone())]), at(0));
-        assert_eq!(controller.evidence().automatic_seed(), None, "any agent could claim that");
-        let statement = VoterStatement { group: GROUP, set: Membership::reported(&other).set };
+        controller.observe(
+            connected(vec![(1, with_log(10, 1)), (2, other.clone())]),
+            at(0),
+        );
+        assert_eq!(
+            controller.evidence().automatic_seed(),
+            None,
+            "any agent could claim that"
+        );
+        let statement = VoterStatement {
+            group: GROUP,
+            set: Membership::reported(&other).set,
+        };
         other.known_voters = Some(Signed::new(statement, &TestKey));
         controller.observe(connected(vec![(1, with_log(10, 1)), (2, other)]), at(1));
-        assert_eq!(controller.evidence().automatic_seed(), Some((agent(seed), GrantReason::Rollback)));
+        assert_eq!(
+            controller.evidence().automatic_seed(),
+            Some((agent(seed), GrantReason::Rollback))
+        );
     }
 }
 
@@ -229,9 +364,19 @@ fn learner_of_a_forgotten_epoch_gets_a_later_one_but_is_not_its_seed() {
     let mut controller = controller_of(&[1, 2, 3]);
     let mut working = report(11, &[1, 2, 3]);
     working.raft.log_id = 1;
-    let mut stuck = AgentReport { epoch: 1_000_007, has_quorum: false, ..working.clone() };
+    let mut stuck = AgentReport {
+        epoch: 1_000_007,
+        has_quorum: false,
+        ..working.clone()
+    };
     stuck.raft.voters = [agent(2)].into();
-    controller.observe(connected(vec![(1, working.clone()), (2, working), (3, stuck)]), at(0));
-    assert_eq!(controller.evidence().automatic_seed(), Some((agent(1), GrantReason::Rollback)));
+    controller.observe(
+        connected(vec![(1, working.clone()), (2, working), (3, stuck)]),
+        at(0),
+    );
+    assert_eq!(
+        controller.evidence().automatic_seed(),
+        Some((agent(1), GrantReason::Rollback))
+    );
     assert!(controller.evidence().next_epoch(0) > 1_000_007);
 }

@@ -34,7 +34,9 @@ pub(super) enum GroupRequestError {
     NoAgent,
     #[error("the group did not respond within {}; the change may still be applied", warren_core::message_formatting::display_duration(*after))]
     TimedOut { after: Duration },
-    #[error("no agent responded ({members} tried, last error: {last}); the change may still be applied")]
+    #[error(
+        "no agent responded ({members} tried, last error: {last}); the change may still be applied"
+    )]
     Unreachable { members: usize, last: String },
 }
 
@@ -50,14 +52,21 @@ pub(super) async fn request_removal(
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     let controls = wait_for_control_clients(registry, removal.group, deadline).await;
     let send = |member: AgentId, mut client: ControlClient<Channel>| async move {
-        let response = client.remove_member(v1::RemoveMemberRequest { removal: removal.to_string() }).await;
+        let response = client
+            .remove_member(v1::RemoveMemberRequest {
+                removal: removal.to_string(),
+            })
+            .await;
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| control_call_error(removal.group, member, &status))
     };
-    let try_next =
-        |response: &v1::ProposeResponse| matches!(response.outcome, None | Some(Outcome::Failed(_)));
-    hedged_request(controls, deadline, try_next, send).await.into_result(REMOVAL_TIMEOUT)
+    let try_next = |response: &v1::ProposeResponse| {
+        matches!(response.outcome, None | Some(Outcome::Failed(_)))
+    };
+    hedged_request(controls, deadline, try_next, send)
+        .await
+        .into_result(REMOVAL_TIMEOUT)
 }
 
 /// Has the connected members that a resource selects probe it concurrently, and returns their results.
@@ -67,19 +76,29 @@ pub async fn probe_resource(
     resource: &Name,
 ) -> Vec<(AgentId, v1::ProbeResponse)> {
     let started = Instant::now();
-    let mut controls = wait_for_control_clients(registry, group, started + AGENT_REQUEST_TIMEOUT).await;
+    let mut controls =
+        wait_for_control_clients(registry, group, started + AGENT_REQUEST_TIMEOUT).await;
     let table = registry.routing_table(group);
     controls.retain(|(member, _)| table.selects(*member, resource));
     let probes = controls.into_iter().map(async |(member, mut client)| {
-        let request = v1::ProbeRequest { resource: resource.to_string() };
-        let (result, detail) = match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await
-        {
-            Ok(Ok(found)) => return (member, found.into_inner()),
-            Ok(Err(status)) => ("unreachable", status.message().to_owned()),
-            Err(_) => ("timeout", "the agent did not respond".to_owned()),
+        let request = v1::ProbeRequest {
+            resource: resource.to_string(),
         };
+        let (result, detail) =
+            match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await {
+                Ok(Ok(found)) => return (member, found.into_inner()),
+                Ok(Err(status)) => ("unreachable", status.message().to_owned()),
+                Err(_) => ("timeout", "the agent did not respond".to_owned()),
+            };
         let duration_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-        (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us })
+        (
+            member,
+            v1::ProbeResponse {
+                result: result.to_owned(),
+                detail,
+                duration_us,
+            },
+        )
     });
     join_all(probes).await
 }
@@ -92,12 +111,15 @@ pub async fn fetch_agent_log(
     agent: AgentId,
     request: v1::LogRequest,
 ) -> Option<Result<v1::LogResponse, Status>> {
-    let controls = wait_for_control_clients(registry, group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
+    let controls =
+        wait_for_control_clients(registry, group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
     let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
-    client = client
-        .max_decoding_message_size(warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
+    client = client.max_decoding_message_size(
+        warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
+    );
     let result = timeout_at(Instant::now() + AGENT_REQUEST_TIMEOUT, client.log(request)).await;
-    let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
+    let result =
+        result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
     Some(result.map(tonic::Response::into_inner))
 }
 
@@ -131,7 +153,12 @@ struct HedgedResponse<T> {
 
 impl<T> HedgedResponse<T> {
     fn into_result(self, timeout: Duration) -> Result<T, GroupRequestError> {
-        let Self { members, response, last_error, timed_out } = self;
+        let Self {
+            members,
+            response,
+            last_error,
+            timed_out,
+        } = self;
         match (response, last_error) {
             (Some(response), _) => Ok(response),
             (None, _) if timed_out => Err(GroupRequestError::TimedOut { after: timeout }),
@@ -151,7 +178,12 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
 ) -> HedgedResponse<T> {
     let mut waiting = members.into_iter();
     let mut in_flight = FuturesUnordered::new();
-    let mut hedged = HedgedResponse { members: 0, response: None, last_error: None, timed_out: false };
+    let mut hedged = HedgedResponse {
+        members: 0,
+        response: None,
+        last_error: None,
+        timed_out: false,
+    };
     loop {
         if let Some((member, client)) = waiting.next() {
             hedged.members += 1;
@@ -160,7 +192,11 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
             return hedged;
         }
         let more = waiting.len() > 0;
-        let until = if more { deadline.min(Instant::now() + HEDGE_DELAY) } else { deadline };
+        let until = if more {
+            deadline.min(Instant::now() + HEDGE_DELAY)
+        } else {
+            deadline
+        };
         match timeout_at(until, in_flight.next()).await {
             Ok(Some(Ok(response))) => {
                 let try_next = try_next(&response);
@@ -192,7 +228,9 @@ enum ControlCallError {
 fn control_call_error(group: GroupId, member: AgentId, status: &Status) -> ControlCallError {
     debug!(%group, agent = %member, code = i32::from(status.code()), error = status.message(), "control request failed");
     match status.code() {
-        Code::Unknown | Code::Unavailable => ControlCallError::TunnelLost(status.message().to_owned()),
+        Code::Unknown | Code::Unavailable => {
+            ControlCallError::TunnelLost(status.message().to_owned())
+        }
         _ => ControlCallError::Rejected(status.message().to_owned()),
     }
 }
@@ -208,15 +246,23 @@ mod tests {
 
     async fn hedged(replies: &[ScriptedReply]) -> (HedgedResponse<u32>, Duration) {
         let started = Instant::now();
-        let members =
-            replies.iter().zip(1..).map(|(reply, number)| (AgentId::from_random(number), reply.clone()));
+        let members = replies
+            .iter()
+            .zip(1..)
+            .map(|(reply, number)| (AgentId::from_random(number), reply.clone()));
         let ask = |_, (after, reply): ScriptedReply| async move {
             sleep(Duration::from_millis(after)).await;
             reply
         };
         // Responses below 10 are not final.
         let try_next = |answer: &u32| *answer < 10;
-        let hedged = hedged_request(members.collect(), started + Duration::from_secs(8), try_next, ask).await;
+        let hedged = hedged_request(
+            members.collect(),
+            started + Duration::from_secs(8),
+            try_next,
+            ask,
+        )
+        .await;
         (hedged, started.elapsed())
     }
 
@@ -224,18 +270,27 @@ mod tests {
     async fn slow_member_is_hedged() {
         let (outcome_of, elapsed) = hedged(&[(60_000, Ok(10)), (5, Ok(20)), (5, Ok(30))]).await;
         assert_eq!((outcome_of.response, outcome_of.members), (Some(20), 2));
-        assert!(elapsed < HEDGE_DELAY + Duration::from_millis(50), "{elapsed:?}");
+        assert!(
+            elapsed < HEDGE_DELAY + Duration::from_millis(50),
+            "{elapsed:?}"
+        );
         // A member that is only slow may still answer first.
-        let (outcome_of, elapsed) = hedged(&[(1_500, Ok(10)), (60_000, Ok(20)), (60_000, Ok(30))]).await;
+        let (outcome_of, elapsed) =
+            hedged(&[(1_500, Ok(10)), (60_000, Ok(20)), (60_000, Ok(30))]).await;
         assert_eq!(outcome_of.response, Some(10));
         assert!(elapsed < HEDGE_DELAY * 2, "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn failure_tries_next_member_immediately() {
-        let (outcome_of, elapsed) = hedged(&[(5, Err("broken".into())), (5, Ok(1)), (5, Ok(10))]).await;
+        let (outcome_of, elapsed) =
+            hedged(&[(5, Err("broken".into())), (5, Ok(1)), (5, Ok(10))]).await;
         assert_eq!(
-            (outcome_of.response, outcome_of.members, outcome_of.last_error.as_deref()),
+            (
+                outcome_of.response,
+                outcome_of.members,
+                outcome_of.last_error.as_deref()
+            ),
             (Some(10), 3, Some("broken"))
         );
         assert!(elapsed < Duration::from_millis(50), "{elapsed:?}");

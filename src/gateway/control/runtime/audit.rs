@@ -17,7 +17,11 @@ const ACTOR: &str = "gateway";
 
 /// Returns the lines that describe a new revision in an audit entry.
 pub(super) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec<String> {
-    [vec![audit_writer::revision_line(next.revision())], next.diff_from(base)].concat()
+    [
+        vec![audit_writer::revision_line(next.revision())],
+        next.diff_from(base),
+    ]
+    .concat()
 }
 
 /// Returns an entry about a group. The store adds the customer.
@@ -26,7 +30,11 @@ pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) ->
         actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
         group: Some(group),
         // An agent can declare any number of changes.
-        source: if actor.starts_with("agent ") { group.to_string() } else { String::new() },
+        source: if actor.starts_with("agent ") {
+            group.to_string()
+        } else {
+            String::new()
+        },
         ..audit_writer::new_entry(actor, action, &group.to_string(), outcome)
     }
 }
@@ -38,11 +46,21 @@ pub(super) fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRe
         ..entry(group, ACTOR, action, outcome)
     };
     let conflicts = write.conflicts.iter().map(|conflict| {
-        let outcome =
-            format!("both sides had changed {}, and the later change was kept", conflict.kept.key());
-        with_changes("config.conflict", &outcome, conflict.discarded.diff(&conflict.kept))
+        let outcome = format!(
+            "both sides had changed {}, and the later change was kept",
+            conflict.kept.key()
+        );
+        with_changes(
+            "config.conflict",
+            &outcome,
+            conflict.discarded.diff(&conflict.kept),
+        )
     });
-    let repair = with_changes("config.recover", "ok", describe_revision(&write.base, &write.next));
+    let repair = with_changes(
+        "config.recover",
+        "ok",
+        describe_revision(&write.base, &write.next),
+    );
     [repair].into_iter().chain(conflicts).collect()
 }
 
@@ -60,7 +78,15 @@ pub(super) fn report_repair(group: GroupId, write: &ConfigWrite, result: &Commit
     }
 }
 
-pub(super) fn report_grant(&EpochGrant { group, epoch, seed, reason, .. }: &EpochGrant) {
+pub(super) fn report_grant(
+    &EpochGrant {
+        group,
+        epoch,
+        seed,
+        reason,
+        ..
+    }: &EpochGrant,
+) {
     if reason != GrantReason::Bootstrap {
         count_epoch_grant("issued", reason.into_str());
         warn!(%group, %seed, epoch, reason = reason.into_str(), "epoch grant issued");
@@ -72,11 +98,23 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
         Notice::GroupRestored(revision) => {
             count_config_restore("group");
             info!(%group, revision, "restored config changes that the group had lost");
-            ("config.restore", format!("{group} revision {revision}"), audit_writer::revision_line(revision))
+            (
+                "config.restore",
+                format!("{group} revision {revision}"),
+                audit_writer::revision_line(revision),
+            )
         }
         // Enrollment audits a bootstrap.
-        Notice::EpochStarted(EpochGrant { reason: GrantReason::Bootstrap, .. }) => return,
-        Notice::EpochStarted(EpochGrant { epoch, seed, reason, .. }) => {
+        Notice::EpochStarted(EpochGrant {
+            reason: GrantReason::Bootstrap,
+            ..
+        }) => return,
+        Notice::EpochStarted(EpochGrant {
+            epoch,
+            seed,
+            reason,
+            ..
+        }) => {
             let reason = reason.into_str();
             count_epoch_grant("started", reason);
             info!(%group, %seed, epoch, reason, "agent started a new epoch");
@@ -90,5 +128,6 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
             return info!(%group, epoch, "learned the group's voters from an agent");
         }
     };
-    audit_writer::write_entry_with_changes(store, ACTOR, action, &subject, "ok", vec![change]).await;
+    audit_writer::write_entry_with_changes(store, ACTOR, action, &subject, "ok", vec![change])
+        .await;
 }

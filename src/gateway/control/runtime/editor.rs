@@ -69,7 +69,12 @@ pub enum CommitError {
 impl<'a> Editor<'a> {
     pub async fn new(handle: &'a GroupHandle, mode: EditMode) -> Self {
         let edit = Edit::new(mode, handle.services.now());
-        Self { handle, edit, turn: Some(handle.turn.lock().await), port_attempts: 0 }
+        Self {
+            handle,
+            edit,
+            turn: Some(handle.turn.lock().await),
+            port_attempts: 0,
+        }
     }
 
     /// Runs the edit until it needs its changes, or is done.
@@ -82,9 +87,14 @@ impl<'a> Editor<'a> {
         loop {
             self.turn.take_if(|_| !self.edit.is_uncommitted());
             changes.mark_unchanged();
-            match self.handle.read(|controller| self.edit.next(controller, self.handle.services.now())) {
+            match self
+                .handle
+                .read(|controller| self.edit.next(controller, self.handle.services.now()))
+            {
                 EditStep::Load => match self.handle.refresh().await {
-                    Err(error) if self.edit.is_uncommitted() => return Err(CommitError::Read(error)),
+                    Err(error) if self.edit.is_uncommitted() => {
+                        return Err(CommitError::Read(error));
+                    }
                     loaded => self.edit.on_loaded(loaded.ok().as_deref()),
                 },
                 EditStep::Prepare(base) => return Ok(EditorStep::Prepare(base)),
@@ -117,14 +127,23 @@ impl<'a> Editor<'a> {
         let handle = self.handle;
         let ingress = &handle.services.ingress;
         // A port cannot be bound in a transaction, so it is bound first, and accepts callers afterward.
-        let reservations = ingress.reserve_ports(handle.id, base, &mut settings, ports).await?;
+        let reservations = ingress
+            .reserve_ports(handle.id, base, &mut settings, ports)
+            .await?;
         let now = handle.services.now();
-        let write =
-            handle.read(|controller| self.edit.propose(controller, base, settings, &audit.actor, now));
+        let write = handle.read(|controller| {
+            self.edit
+                .propose(controller, base, settings, &audit.actor, now)
+        });
         let Some(write) = write else { return Ok(None) };
         audit.changes = audit::describe_revision(base, &write.next);
-        let outcome = handle.store().group_states().commit(handle.id, base, &write.next, vec![audit]).await;
-        let outcome = outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
+        let outcome = handle
+            .store()
+            .group_states()
+            .commit(handle.id, base, &write.next, vec![audit])
+            .await;
+        let outcome =
+            outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
         let outcome = outcome.map_err(CommitError::Write)?;
         let result = commit_result(&outcome);
         self.edit.on_saved(&write, &result);
@@ -132,17 +151,26 @@ impl<'a> Editor<'a> {
             self.port_attempts += 1;
             let taken = names.iter().find_map(|name| write.next.resource(name));
             return match taken.filter(|_| self.port_attempts >= MAX_PORT_ATTEMPTS) {
-                Some(taken) => {
-                    Err(IngressError::InUse { address: ingress.local_address(taken.listen) }.into())
+                Some(taken) => Err(IngressError::InUse {
+                    address: ingress.local_address(taken.listen),
                 }
+                .into()),
                 None => Ok(None),
             };
         }
         handle.update(|controller, _| controller.on_config_saved(&write, &result));
         drop(reservations);
-        let CommitOutcome::Committed { audit, has_released_ports } = outcome else { return Ok(None) };
+        let CommitOutcome::Committed {
+            audit,
+            has_released_ports,
+        } = outcome
+        else {
+            return Ok(None);
+        };
         self.turn = None;
-        ingress.wait_for_port_changes(handle.id, has_released_ports).await;
+        ingress
+            .wait_for_port_changes(handle.id, has_released_ports)
+            .await;
         Ok(Some((write.next, audit)))
     }
 }
@@ -153,12 +181,16 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
         let mut editor = Editor::new(handle, EditMode::Automatic).await;
         let mut has_changed = false;
         while let EditorStep::Prepare(base) = editor.next().await? {
-            let Some(edit) = handle.read(GroupController::automatic_edit) else { return Ok(true) };
+            let Some(edit) = handle.read(GroupController::automatic_edit) else {
+                return Ok(true);
+            };
             if edit.author != GATEWAY_AUTHOR && !admit_declaration(handle).await? {
                 return Ok(false);
             }
             let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
-            let committed = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry.clone()).await?;
+            let committed = editor
+                .commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry.clone())
+                .await?;
             has_changed = committed.is_some();
             if let Some((config, _)) = committed {
                 let changes = audit::describe_revision(&base, &config);
@@ -180,7 +212,14 @@ async fn admit_declaration(handle: &GroupHandle) -> Result<bool, CommitError> {
     let tenant = registry.directory().tenant(handle.id);
     let quota = Quota::ConfigBytes;
     let limit = registry.quotas().limit(tenant, quota);
-    let cause = if handle.store().usage().measure(tenant, quota).await.map_err(CommitError::Read)? >= limit {
+    let cause = if handle
+        .store()
+        .usage()
+        .measure(tenant, quota)
+        .await
+        .map_err(CommitError::Read)?
+        >= limit
+    {
         count_exceeded_quota(quota);
         QuotaExceeded { quota, limit }.to_string()
     } else if handle.declarations.lock().admit((), Instant::now()) {

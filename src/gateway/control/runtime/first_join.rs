@@ -39,8 +39,10 @@ impl GroupHandle {
             let agents = self.store().agents().list_in_group(self.id).await?;
             let evidence = self.read(GroupController::evidence);
             let former: BTreeSet<_> = evidence.site.membership.agents().collect();
-            let bootstrap =
-                evidence.site.pending_grant().filter(|grant| grant.reason == GrantReason::Bootstrap);
+            let bootstrap = evidence
+                .site
+                .pending_grant()
+                .filter(|grant| grant.reason == GrantReason::Bootstrap);
             let holders = agents.iter().filter(|other| {
                 let has_log = former.contains(&other.id)
                     || bootstrap.is_some_and(|grant| grant.seed == other.id)
@@ -56,7 +58,10 @@ impl GroupHandle {
                 return Ok(FirstJoin::AwaitApproval);
             }
             // A seed that asks again gets a later epoch, because others may have joined the log that it has lost.
-            if let Some(grant) = self.grant(agent.id, GrantReason::Bootstrap, &evidence).await? {
+            if let Some(grant) = self
+                .grant(agent.id, GrantReason::Bootstrap, &evidence)
+                .await?
+            {
                 return Ok(FirstJoin::Bootstrap(grant.epoch));
             }
         }
@@ -65,14 +70,22 @@ impl GroupHandle {
 
     /// Returns whether the group has had members, and none of them is connected to any gateway.
     pub async fn are_members_offline(&self) -> Result<bool> {
-        let members: BTreeSet<_> = self.read(|controller| controller.site().membership.agents().collect());
+        let members: BTreeSet<_> =
+            self.read(|controller| controller.site().membership.agents().collect());
         if members.is_empty()
-            || members.iter().any(|id| self.services.registry.is_agent_connected(self.id, *id))
+            || members
+                .iter()
+                .any(|id| self.services.registry.is_agent_connected(self.id, *id))
         {
             return Ok(false);
         }
         Ok(!self.store().is_shared()
-            || self.store().agents().connected_to_any_gateway().await?.is_disjoint(&members))
+            || self
+                .store()
+                .agents()
+                .connected_to_any_gateway()
+                .await?
+                .is_disjoint(&members))
     }
 }
 
@@ -82,8 +95,12 @@ pub(super) async fn list_replacements(handle: &GroupHandle) -> Result<BTreeSet<A
     let evidence = handle.read(GroupController::evidence);
     let former = evidence.site.membership.agents().collect();
     let allowed = agents.iter().filter(|agent| {
-        let has_log = evidence.report(agent.id).is_some_and(|report| report.epoch > 0);
-        has_log && agent.is_admitted() && (agent.history.is_adopted || may_replace(agent, &agents, &former))
+        let has_log = evidence
+            .report(agent.id)
+            .is_some_and(|report| report.epoch > 0);
+        has_log
+            && agent.is_admitted()
+            && (agent.history.is_adopted || may_replace(agent, &agents, &former))
     });
     Ok(allowed.map(|agent| agent.id).collect())
 }
@@ -93,7 +110,8 @@ pub(super) async fn list_replacements(handle: &GroupHandle) -> Result<BTreeSet<A
 fn may_have_unknown_log(agent: &AgentRecord, evidence: &Evidence) -> bool {
     let is_adopted = agent.history.is_adopted;
     if let Some(report) = evidence.report(agent.id) {
-        return !report.raft.voters.is_empty() && (is_adopted || evidence.site.membership.set.epoch == 0);
+        return !report.raft.voters.is_empty()
+            && (is_adopted || evidence.site.membership.set.epoch == 0);
     }
     let admitted_s = match agent.approval {
         Approval::Approved { at_s } => at_s.max(agent.enrolled_s),
@@ -101,21 +119,29 @@ fn may_have_unknown_log(agent: &AgentRecord, evidence: &Evidence) -> bool {
     };
     // It cannot report before it is approved. Ephemeral agents must be replaced without an admin.
     let is_waiting = agent.awaits_approval() && !agent.ephemeral;
-    is_adopted && (is_waiting || now_s() < admitted_s + Timing::current().adoption_timeout.as_secs())
+    is_adopted
+        && (is_waiting || now_s() < admitted_s + Timing::current().adoption_timeout.as_secs())
 }
 
 /// Returns whether `agent` may take the place of `members`. `agents` has the group's records.
 fn may_replace(agent: &AgentRecord, agents: &[AgentRecord], members: &BTreeSet<AgentId>) -> bool {
     let were_gone_by = |token_s: u64| {
-        agents.iter().filter(|other| members.contains(&other.id)).all(|member| {
-            member.enrolled_s <= token_s
-                && member.history.last_seen_s.is_none_or(|seen_s| seen_s <= token_s + LAST_SEEN_DELAY_S)
-        })
+        agents
+            .iter()
+            .filter(|other| members.contains(&other.id))
+            .all(|member| {
+                member.enrolled_s <= token_s
+                    && member
+                        .history
+                        .last_seen_s
+                        .is_none_or(|seen_s| seen_s <= token_s + LAST_SEEN_DELAY_S)
+            })
     };
     let mut keyed = agents
         .iter()
         .filter(|other| members.contains(&other.id) && !other.history.proven_site_key.is_empty());
-    let has_site_key = keyed.clone().next().is_none() || keyed.any(|member| agent.has_site_key_of(member));
+    let has_site_key =
+        keyed.clone().next().is_none() || keyed.any(|member| agent.has_site_key_of(member));
     members.is_empty()
         || members.contains(&agent.id)
         || agent.ephemeral && has_site_key
@@ -134,7 +160,10 @@ mod tests {
 
     #[test]
     fn replacement_needs_the_consent_of_an_admin() {
-        let history = AgentHistory { last_seen_s: Some(100), ..AgentHistory::default() };
+        let history = AgentHistory {
+            last_seen_s: Some(100),
+            ..AgentHistory::default()
+        };
         let old = AgentRecord {
             state: AgentState::Revoked { at_s: 200 },
             history,
@@ -142,7 +171,10 @@ mod tests {
         };
         let new = || test_agent_record(test_agent_id(2));
         let with_token_from = |token_s| AgentRecord {
-            history: AgentHistory { replacement_token_s: Some(token_s), ..AgentHistory::default() },
+            history: AgentHistory {
+                replacement_token_s: Some(token_s),
+                ..AgentHistory::default()
+            },
             ..new()
         };
         let table = [
@@ -150,16 +182,44 @@ mod tests {
             (with_token_from(99), true),
             // The member came back after this token was created.
             (with_token_from(50), false),
-            (AgentRecord { ephemeral: true, ..new() }, true),
-            (AgentRecord { allow_relay: true, ..new() }, true),
-            (AgentRecord { approval: Approval::Approved { at_s: 1 }, ..new() }, true),
+            (
+                AgentRecord {
+                    ephemeral: true,
+                    ..new()
+                },
+                true,
+            ),
+            (
+                AgentRecord {
+                    allow_relay: true,
+                    ..new()
+                },
+                true,
+            ),
+            (
+                AgentRecord {
+                    approval: Approval::Approved { at_s: 1 },
+                    ..new()
+                },
+                true,
+            ),
         ];
         let members = BTreeSet::from([old.id]);
         let agents = [old];
         for (agent, expected) in table {
-            assert_eq!(may_replace(&agent, &agents, &members), expected, "{agent:?}");
+            assert_eq!(
+                may_replace(&agent, &agents, &members),
+                expected,
+                "{agent:?}"
+            );
         }
-        assert!(may_replace(&new(), &agents, &BTreeSet::new()), "the group is new");
-        assert!(!may_replace(&new(), &[], &members), "the member's record was deleted");
+        assert!(
+            may_replace(&new(), &agents, &BTreeSet::new()),
+            "the group is new"
+        );
+        assert!(
+            !may_replace(&new(), &[], &members),
+            "the member's record was deleted"
+        );
     }
 }

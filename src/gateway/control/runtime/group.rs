@@ -47,8 +47,8 @@ use warren_tunnel::Liveness;
 
 use super::{Services, audit, editor, first_join};
 use crate::{
-    AgentContact, AgentReport, CommitResult, ConfigWrite, Evidence, GroupController, InstallResult, Now,
-    ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
+    AgentContact, AgentReport, CommitResult, ConfigWrite, Evidence, GroupController, InstallResult,
+    Now, ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
 };
 
 /// Timeout for a request to an agent. A large config takes a while on a thin uplink.
@@ -109,7 +109,12 @@ impl GroupHandle {
             started: Instant::now(),
             has_existed: AtomicBool::new(false),
         });
-        tokio::spawn(handle.stop.clone().run_until_cancelled_owned(Box::pin(handle.clone().run())));
+        tokio::spawn(
+            handle
+                .stop
+                .clone()
+                .run_until_cancelled_owned(Box::pin(handle.clone().run())),
+        );
         handle
     }
 
@@ -130,7 +135,11 @@ impl GroupHandle {
     }
 
     /// Waits until `condition` holds, and returns `false` if `deadline` comes first.
-    pub async fn wait_until(&self, deadline: Instant, condition: impl Fn(&GroupController) -> bool) -> bool {
+    pub async fn wait_until(
+        &self,
+        deadline: Instant,
+        condition: impl Fn(&GroupController) -> bool,
+    ) -> bool {
         let mut changes = self.changed.subscribe();
         while !self.read(&condition) {
             if timeout_at(deadline, changes.changed()).await.is_err() {
@@ -159,11 +168,21 @@ impl GroupHandle {
                 .filter(|_| epochs(controller.site()) == epochs(&evidence.site))
         });
         let Some(write) = write else { return Ok(None) };
-        Ok(if self.save_site(&write).await? { write.grant.as_deref().copied() } else { None })
+        Ok(if self.save_site(&write).await? {
+            write.grant.as_deref().copied()
+        } else {
+            None
+        })
     }
 
     pub(super) async fn load_at_startup(&self) -> Result<(), StoreError> {
-        self.on_loaded(self.store().group_states().load_allowing_cache(self.id).await?).map(drop)
+        self.on_loaded(
+            self.store()
+                .group_states()
+                .load_allowing_cache(self.id)
+                .await?,
+        )
+        .map(drop)
     }
 
     /// Gives the controller an input, and applies what it decides.
@@ -206,7 +225,9 @@ impl GroupHandle {
     pub(super) fn stop(&self) {
         let _state = self.state.lock();
         self.stop.cancel();
-        self.services.ingress.close_stale_ports(self.id, &SignedConfig::default());
+        self.services
+            .ingress
+            .close_stale_ports(self.id, &SignedConfig::default());
     }
 
     async fn run(self: Arc<Self>) {
@@ -223,7 +244,9 @@ impl GroupHandle {
                 }
                 for notice in state.controller.take_notices() {
                     let handle = self.clone();
-                    running.spawn(async move { audit::report(handle.store(), handle.id, notice).await });
+                    running.spawn(
+                        async move { audit::report(handle.store(), handle.id, notice).await },
+                    );
                 }
                 state.is_inquiring = state.controller.needs_peer_contacts();
                 state.controller.next_poll_ms(now)
@@ -241,18 +264,31 @@ impl GroupHandle {
     }
 
     fn observe_and_apply(&self, state: &mut HandleState, now: Now) {
-        let Services { registry, ingress, store, drain, .. } = &*self.services;
+        let Services {
+            registry,
+            ingress,
+            store,
+            drain,
+            ..
+        } = &*self.services;
         if self.stop.is_cancelled() {
             return;
         }
-        let agents = registry.observe_group(self.id).map(|group| group.members.clone()).unwrap_or_default();
+        let agents = registry
+            .observe_group(self.id)
+            .map(|group| group.members.clone())
+            .unwrap_or_default();
         state.members.retain(|agent, _| agents.contains_key(agent));
         let connected = agents.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
         let surroundings = Surroundings {
             local: connected
                 .map(|(id, agent)| (*id, contact(agent, state.members.entry(*id).or_default())))
                 .collect(),
-            revoked: state.controller.known_agents().filter(|agent| registry.is_revoked(*agent)).collect(),
+            revoked: state
+                .controller
+                .known_agents()
+                .filter(|agent| registry.is_revoked(*agent))
+                .collect(),
             is_standalone: !store.is_shared(),
             has_member_at_peer: registry.has_member_at_peer(self.id),
             is_draining: drain.is_cancelled(),
@@ -272,7 +308,12 @@ impl GroupHandle {
             state.decision = decision;
         }
         for (kind, detail) in state.controller.conditions(now) {
-            registry.health().set_condition(self.id, &ConditionSubject::Group, kind, detail.as_deref());
+            registry.health().set_condition(
+                self.id,
+                &ConditionSubject::Group,
+                kind,
+                detail.as_deref(),
+            );
         }
         self.changed.send_replace(());
     }
@@ -287,23 +328,33 @@ impl GroupHandle {
                     count_config_failure("fetch");
                     sampled!(warn, group = %self.id, %agent, error, "failed to read an agent's config, retrying");
                 });
-                return self.update(|controller, now| controller.finish_fetch(agent, config.ok(), now));
+                return self
+                    .update(|controller, now| controller.finish_fetch(agent, config.ok(), now));
             }
-            Task::Install { agent, update, is_catch_up } => {
+            Task::Install {
+                agent,
+                update,
+                is_catch_up,
+            } => {
                 let installed = self.read(GroupController::installed_revision);
                 let result = self.install(agent, &update, is_catch_up).await;
-                return self
-                    .update(|controller, now| controller.finish_install(agent, &result, installed, now));
+                return self.update(|controller, now| {
+                    controller.finish_install(agent, &result, installed, now)
+                });
             }
             Task::Edit => {
                 let has_changed = editor::make_automatic_edit(&self).await;
-                return self.update(|controller, now| controller.finish_automatic_edit(has_changed, now));
+                return self
+                    .update(|controller, now| controller.finish_automatic_edit(has_changed, now));
             }
             Task::ListReplacements => {
                 // The store's monitor reports an outage, and the controller asks again.
-                let replacements = first_join::list_replacements(&self).await.unwrap_or_default();
-                return self
-                    .update(|controller, now| controller.finish_listing_replacements(replacements, now));
+                let replacements = first_join::list_replacements(&self)
+                    .await
+                    .unwrap_or_default();
+                return self.update(|controller, now| {
+                    controller.finish_listing_replacements(replacements, now)
+                });
             }
         };
         if let Err(error) = &result {
@@ -315,27 +366,42 @@ impl GroupHandle {
 
     fn on_loaded(
         &self,
-        StoredGroup { config, site, site_version }: StoredGroup,
+        StoredGroup {
+            config,
+            site,
+            site_version,
+        }: StoredGroup,
     ) -> Result<Arc<SignedConfig>, StoreError> {
-        let corrupt =
-            |error: serde_json::Error| StoreError::Corrupt { what: "site", found: error.to_string() };
+        let corrupt = |error: serde_json::Error| StoreError::Corrupt {
+            what: "site",
+            found: error.to_string(),
+        };
         let site: SiteRecord = if site.is_empty() {
             SiteRecord::default()
         } else {
             serde_json::from_str(&site).map_err(corrupt)?
         };
         self.update(|controller, _| {
-            controller.on_loaded(StoredState { config: config.clone(), site, site_version })
+            controller.on_loaded(StoredState {
+                config: config.clone(),
+                site,
+                site_version,
+            })
         });
         Ok(config)
     }
 
     async fn save_repair(&self, write: &ConfigWrite) -> Result<(), StoreError> {
         let entries = audit::repair_entries(self.id, write);
-        let outcome =
-            self.store().group_states().commit(self.id, &write.base, &write.next, entries.clone()).await?;
+        let outcome = self
+            .store()
+            .group_states()
+            .commit(self.id, &write.base, &write.next, entries.clone())
+            .await?;
         if matches!(outcome, CommitOutcome::Committed { .. }) {
-            entries.iter().for_each(|entry| warren_store::audit_writer::copy_to_file(self.store(), entry));
+            entries
+                .iter()
+                .for_each(|entry| warren_store::audit_writer::copy_to_file(self.store(), entry));
         }
         let result = commit_result(&outcome);
         audit::report_repair(self.id, write, &result);
@@ -346,7 +412,11 @@ impl GroupHandle {
     async fn save_site(&self, write: &SiteWrite) -> Result<bool, StoreError> {
         // Serialization fails only for map keys that are not strings.
         let site = serde_json::to_string(&write.site).unwrap_or_default();
-        let was_saved = self.store().group_states().replace_site(self.id, write.version, &site).await?;
+        let was_saved = self
+            .store()
+            .group_states()
+            .replace_site(self.id, write.version, &site)
+            .await?;
         if let Some(grant) = write.grant.as_ref().filter(|_| was_saved) {
             audit::report_grant(grant);
         }
@@ -356,33 +426,52 @@ impl GroupHandle {
 
     async fn fetch(&self, agent: AgentId, version: ConfigVersion) -> Result<SignedConfig, String> {
         let _permit = self.services.registry.wait_for_fetch_permit(self.id).await;
-        let client =
-            self.services.registry.control_client(self.id, agent).ok_or("the agent is not connected")?;
-        let mut client = client
-            .max_decoding_message_size(warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
-        let request = v1::ExportConfigRequest { version: Some(convert::config_version_to_proto(version)) };
-        let response =
-            timeout(FETCH_TIMEOUT, client.export_config(request)).await.map_err(|error| error.to_string())?;
-        let bytes = response.map_err(|status| status.message().to_owned())?.into_inner().config;
+        let client = self
+            .services
+            .registry
+            .control_client(self.id, agent)
+            .ok_or("the agent is not connected")?;
+        let mut client = client.max_decoding_message_size(
+            warren_proxy::tunnels::agent_control_client::MAX_AGENT_MESSAGE_BYTES,
+        );
+        let request = v1::ExportConfigRequest {
+            version: Some(convert::config_version_to_proto(version)),
+        };
+        let response = timeout(FETCH_TIMEOUT, client.export_config(request))
+            .await
+            .map_err(|error| error.to_string())?;
+        let bytes = response
+            .map_err(|status| status.message().to_owned())?
+            .into_inner()
+            .config;
         let config = spawn_blocking(move || serde_json::from_slice(&bytes))
             .await
             .map_err(|error| error.to_string())?;
         config.map_err(|error| truncate(&error.to_string(), MAX_REJECTION_BYTES).into_owned())
     }
 
-    async fn install(&self, agent: AgentId, update: &ConfigUpdate, is_catch_up: bool) -> InstallResult {
+    async fn install(
+        &self,
+        agent: AgentId,
+        update: &ConfigUpdate,
+        is_catch_up: bool,
+    ) -> InstallResult {
         let Some(mut client) = self.services.registry.control_client(self.id, agent) else {
             return InstallResult::Failed;
         };
         let update = serde_json::to_vec(update).unwrap_or_default();
-        let limit =
-            AGENT_TIMEOUT + AGENT_TIMEOUT_PER_KIB * u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
+        let limit = AGENT_TIMEOUT
+            + AGENT_TIMEOUT_PER_KIB * u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
         let response = timeout(
             limit,
-            client.install_config(v1::InstallConfigRequest { update: update.into(), is_catch_up }),
+            client.install_config(v1::InstallConfigRequest {
+                update: update.into(),
+                is_catch_up,
+            }),
         )
         .await;
-        let outcome = response.map(|response| response.map(|response| response.into_inner().outcome));
+        let outcome =
+            response.map(|response| response.map(|response| response.into_inner().outcome));
         if let Ok(Ok(Some(Outcome::Applied(applied)))) = outcome {
             let config = convert::config_version_from_proto(applied.config);
             return InstallResult::Applied(AppliedProposal {
@@ -411,12 +500,20 @@ pub(super) fn commit_result(outcome: &CommitOutcome) -> CommitResult {
 
 /// `members` has the agent's previous members, and is updated.
 fn contact(agent: &AgentObservation, members: &mut ReportedMembers) -> AgentContact {
-    let alive = || agent.tunnels.iter().filter(|tunnel| tunnel.liveness == Liveness::Alive);
+    let alive = || {
+        agent
+            .tunnels
+            .iter()
+            .filter(|tunnel| tunnel.liveness == Liveness::Alive)
+    };
     AgentContact {
         responding_ms: alive().map(|tunnel| millis(tunnel.since.elapsed())).max(),
         arrival: agent.arrival,
         is_stopping: alive().all(|tunnel| tunnel.draining),
-        report: agent.snapshot.as_deref().map(|snapshot| report(snapshot, members)),
+        report: agent
+            .snapshot
+            .as_deref()
+            .map(|snapshot| report(snapshot, members)),
     }
 }
 

@@ -40,7 +40,12 @@ pub struct RevokedMemberRemover {
 
 impl RevokedMemberRemover {
     pub fn new(registry: Registry, store: Store, key: Arc<dyn GatewayKey>) -> Self {
-        Self { registry, store, key, retry_at: BTreeMap::new() }
+        Self {
+            registry,
+            store,
+            key,
+            retry_at: BTreeMap::new(),
+        }
     }
 
     /// Runs until the future is dropped.
@@ -56,23 +61,38 @@ impl RevokedMemberRemover {
     /// Proposes at most one removal per group, for all groups concurrently.
     pub async fn remove_revoked_members(&mut self, now: Instant) {
         self.retry_at.retain(|_, at| *at > now);
-        let due =
-            self.registry.views().into_iter().filter(|(_, view)| view.quorum).filter_map(|(group, view)| {
-                let is_due =
-                    |id: &&AgentId| self.registry.is_revoked(**id) && !self.retry_at.contains_key(*id);
+        let due = self
+            .registry
+            .views()
+            .into_iter()
+            .filter(|(_, view)| view.quorum)
+            .filter_map(|(group, view)| {
+                let is_due = |id: &&AgentId| {
+                    self.registry.is_revoked(**id) && !self.retry_at.contains_key(*id)
+                };
                 Some((group, *view.members.keys().find(is_due)?))
             });
         let due: Vec<_> = due.collect();
-        let removals = due.iter().map(|(group, member)| self.propose_removal(*group, *member));
+        let removals = due
+            .iter()
+            .map(|(group, member)| self.propose_removal(*group, *member));
         futures_util::future::join_all(removals).await;
-        self.retry_at.extend(due.iter().map(|(_, member)| (*member, now + RETRY_DELAY)));
+        self.retry_at
+            .extend(due.iter().map(|(_, member)| (*member, now + RETRY_DELAY)));
     }
 
     async fn propose_removal(&self, group: GroupId, member: AgentId) {
         match remove_member(&self.registry, &*self.key, group, member).await {
             Ok(()) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
-                audit_writer::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
+                audit_writer::write(
+                    &self.store,
+                    AUTHOR,
+                    "agents.remove",
+                    &member.to_string(),
+                    "ok",
+                )
+                .await;
             }
             Err(error) => {
                 warn!(%group, agent = %member, error, "failed to remove a revoked agent from its group, retrying");
@@ -93,7 +113,10 @@ pub async fn remove_member(
     member: AgentId,
 ) -> Result<(), String> {
     let removal = Signed::new(MemberRemoval { group, member }, key);
-    match request_removal(registry, &removal).await.map(|response| response.outcome) {
+    match request_removal(registry, &removal)
+        .await
+        .map(|response| response.outcome)
+    {
         Ok(Some(Outcome::Applied(_))) => Ok(()),
         // The usual advice, to start the missing agents or to retry, does not apply to a revoked one.
         Ok(Some(Outcome::Failed(failed))) if failed.reason.ends_with("quorum") => {

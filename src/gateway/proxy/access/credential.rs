@@ -51,7 +51,10 @@ pub(crate) struct Credential(watch::Sender<CallerState>);
 impl Principal {
     /// Returns a caller without a token of its own that may use one resource.
     pub(crate) fn for_resource(name: Arc<str>, key: &ResourceKey) -> Self {
-        let grant = ResourceGrant { group: key.group, resource: Some(key.resource.clone()) };
+        let grant = ResourceGrant {
+            group: key.group,
+            resource: Some(key.resource.clone()),
+        };
         Self {
             name,
             caller: None,
@@ -82,7 +85,9 @@ impl CallerPermissions {
     /// Returns whether these permissions allow a resource whose group belongs to `customer`.
     pub(crate) fn allows(&self, key: &ResourceKey, customer: Option<CustomerId>) -> bool {
         match self {
-            Self::Explicit(grants) => grants.iter().any(|grant| grant.covers(key.group, &key.resource)),
+            Self::Explicit(grants) => grants
+                .iter()
+                .any(|grant| grant.covers(key.group, &key.resource)),
             Self::Scoped(Scope::All) => true,
             Self::Scoped(Scope::Customer(own)) => customer == Some(own.id),
             Self::Scoped(Scope::Group(own)) => own.id == key.group,
@@ -92,7 +97,10 @@ impl CallerPermissions {
 
 impl Credential {
     pub(crate) fn new(principal: impl Into<Arc<Principal>>) -> Arc<Self> {
-        Arc::new(Self(watch::Sender::new(CallerState { principal: principal.into(), ended: None })))
+        Arc::new(Self(watch::Sender::new(CallerState {
+            principal: principal.into(),
+            ended: None,
+        })))
     }
 
     pub(crate) fn state(&self) -> CallerState {
@@ -108,7 +116,10 @@ impl Credential {
     }
 
     pub(crate) fn end(&self, reason: Denial) {
-        self.update(CallerState { principal: self.principal(), ended: Some(reason) });
+        self.update(CallerState {
+            principal: self.principal(),
+            ended: Some(reason),
+        });
     }
 
     /// Replaces the state, unless the credential has ended.
@@ -125,7 +136,10 @@ impl Credential {
     /// Waits until the credential has ended.
     pub(crate) async fn ended(&self) {
         // This cannot fail, because `self` is the sender.
-        let _ = self.subscribe().wait_for(|state| state.ended.is_some()).await;
+        let _ = self
+            .subscribe()
+            .wait_for(|state| state.ended.is_some())
+            .await;
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<CallerState> {

@@ -98,25 +98,46 @@ pub(super) fn decide(
         return Ok(());
     }
     let from = request.from.ip();
-    let resource = policy.resources.get(&request.key.resource).map(|known| &known.resource);
+    let resource = policy
+        .resources
+        .get(&request.key.resource)
+        .map(|known| &known.resource);
     if let Some(resource) = resource {
         require(resource.protocol() == request.protocol, Denial::TypeChanged)?;
         require(resource.callers.allows(from), Denial::SourceNotAllowed)?;
-        require(caller.is_some() || admits_anonymous(request.entry, resource), Denial::TokenRequired)?;
+        require(
+            caller.is_some() || admits_anonymous(request.entry, resource),
+            Denial::TokenRequired,
+        )?;
     }
     if let Some(CallerState { principal, ended }) = caller {
         ended.map_or(Ok(()), Err)?;
-        require(principal.networks.allows(from), Denial::SourceNotAllowedForCaller)?;
-        require(principal.permissions.allows(&request.key, policy.customer), Denial::NotGranted)?;
+        require(
+            principal.networks.allows(from),
+            Denial::SourceNotAllowedForCaller,
+        )?;
+        require(
+            principal.permissions.allows(&request.key, policy.customer),
+            Denial::NotGranted,
+        )?;
     }
-    let ResourceKey { group, resource: name } = &request.key;
+    let ResourceKey {
+        group,
+        resource: name,
+    } = &request.key;
     let lockable = [
         policy.customer.map(LockTarget::Customer),
         Some(LockTarget::Group(*group)),
         Some(LockTarget::Resource(*group, name.clone())),
-        caller.and_then(|caller| caller.principal.caller).map(LockTarget::Caller),
+        caller
+            .and_then(|caller| caller.principal.caller)
+            .map(LockTarget::Caller),
     ];
-    if let Some(locked) = lockable.iter().flatten().find(|target| policy.locks.contains(target)) {
+    if let Some(locked) = lockable
+        .iter()
+        .flatten()
+        .find(|target| policy.locks.contains(target))
+    {
         return Err(Denial::Locked(locked.kind()));
     }
     require(resource.is_some(), Denial::ResourceDeleted)
@@ -140,7 +161,12 @@ const fn require(condition: bool, denial: Denial) -> Result<(), Denial> {
 impl AccessRequest {
     /// Returns a request that the gateway makes itself, because of the client at `from`.
     pub(crate) const fn internal(key: ResourceKey, from: SocketAddr) -> Self {
-        Self { key, from, entry: EntryPoint::Internal, protocol: None }
+        Self {
+            key,
+            from,
+            entry: EntryPoint::Internal,
+            protocol: None,
+        }
     }
 }
 
@@ -163,11 +189,20 @@ impl Denial {
 }
 
 impl EntryPoint {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::LoopbackPort, Self::ExposedPort, Self::TrustedHostName, Self::Authenticated, Self::Internal];
+    pub(crate) const ALL: [Self; 5] = [
+        Self::LoopbackPort,
+        Self::ExposedPort,
+        Self::TrustedHostName,
+        Self::Authenticated,
+        Self::Internal,
+    ];
 
     pub(crate) fn of_port(listen: IpAddr) -> Self {
-        if listen.to_canonical().is_loopback() { Self::LoopbackPort } else { Self::ExposedPort }
+        if listen.to_canonical().is_loopback() {
+            Self::LoopbackPort
+        } else {
+            Self::ExposedPort
+        }
     }
 }
 
@@ -192,33 +227,73 @@ mod tests {
     const ENTRIES: [EntryPoint; 4] = [LoopbackPort, ExposedPort, TrustedHostName, Authenticated];
 
     fn policy_of(resource: Resource) -> GroupPolicy {
-        let config = testing::edited(&SignedConfig::default(), vec![testing::resource(name("db"), resource)]);
-        let resources = config.entries().filter_map(|entry| RoutedResource::from_entry(entry));
-        let resources = resources.map(|(name, resource)| (name.clone(), Arc::new(resource))).collect();
-        GroupPolicy { resources: Arc::new(resources), ..GroupPolicy::default() }
+        let config = testing::edited(
+            &SignedConfig::default(),
+            vec![testing::resource(name("db"), resource)],
+        );
+        let resources = config
+            .entries()
+            .filter_map(|entry| RoutedResource::from_entry(entry));
+        let resources = resources
+            .map(|(name, resource)| (name.clone(), Arc::new(resource)))
+            .collect();
+        GroupPolicy {
+            resources: Arc::new(resources),
+            ..GroupPolicy::default()
+        }
     }
 
     fn policy(callers: &str) -> GroupPolicy {
-        policy_of(Resource { callers: callers.parse().unwrap(), ..Resource::new("db:1".parse().unwrap()) })
+        policy_of(Resource {
+            callers: callers.parse().unwrap(),
+            ..Resource::new("db:1".parse().unwrap())
+        })
     }
 
     fn request(entry: EntryPoint) -> AccessRequest {
-        let key = ResourceKey { group: test_group_id(), resource: name("db") };
-        AccessRequest { key, from: "192.0.2.1:9".parse().unwrap(), entry, protocol: None }
+        let key = ResourceKey {
+            group: test_group_id(),
+            resource: name("db"),
+        };
+        AccessRequest {
+            key,
+            from: "192.0.2.1:9".parse().unwrap(),
+            entry,
+            protocol: None,
+        }
     }
 
     fn caller(resource: &str, networks: &str) -> CallerState {
-        let key = ResourceKey { group: test_group_id(), resource: name(resource) };
-        let principal =
-            Principal { networks: networks.parse().unwrap(), ..Principal::for_resource("etl".into(), &key) };
-        CallerState { principal: Arc::new(principal), ended: None }
+        let key = ResourceKey {
+            group: test_group_id(),
+            resource: name(resource),
+        };
+        let principal = Principal {
+            networks: networks.parse().unwrap(),
+            ..Principal::for_resource("etl".into(), &key)
+        };
+        CallerState {
+            principal: Arc::new(principal),
+            ended: None,
+        }
     }
 
     #[test]
     fn anonymous_callers_need_an_entry_point_that_the_resource_opens() {
         for (callers, expected) in [
-            ("auto", [Ok(()), Err(TokenRequired), Err(TokenRequired), Err(TokenRequired)]),
-            ("open", [Ok(()), Ok(()), Err(TokenRequired), Err(TokenRequired)]),
+            (
+                "auto",
+                [
+                    Ok(()),
+                    Err(TokenRequired),
+                    Err(TokenRequired),
+                    Err(TokenRequired),
+                ],
+            ),
+            (
+                "open",
+                [Ok(()), Ok(()), Err(TokenRequired), Err(TokenRequired)],
+            ),
             ("192.0.2.0/24", [Ok(()), Ok(()), Ok(()), Err(TokenRequired)]),
             ("token", [Err(TokenRequired); 4]),
             ("token,192.0.2.0/24", [Err(TokenRequired); 4]),
@@ -236,19 +311,40 @@ mod tests {
     fn token_is_subject_to_the_same_rules_at_every_entry_point() {
         let valid = caller("db", "open");
         let kind = ResourceKind::Http("db:1".parse().unwrap(), Default::default());
-        let http = policy_of(Resource { kind, ..Resource::new("db:1".parse().unwrap()) });
+        let http = policy_of(Resource {
+            kind,
+            ..Resource::new("db:1".parse().unwrap())
+        });
         for (caller, policy, expected) in [
             (valid.clone(), policy("token"), Ok(())),
             (valid.clone(), policy("token,192.0.2.1"), Ok(())),
-            (valid.clone(), policy("token,10.0.0.0/8"), Err(SourceNotAllowed)),
+            (
+                valid.clone(),
+                policy("token,10.0.0.0/8"),
+                Err(SourceNotAllowed),
+            ),
             (valid.clone(), policy("10.0.0.0/8"), Err(SourceNotAllowed)),
             (valid.clone(), http, Err(TypeChanged)),
             (valid.clone(), GroupPolicy::default(), Err(ResourceDeleted)),
-            (caller("db", "10.0.0.0/8"), policy("open"), Err(SourceNotAllowedForCaller)),
+            (
+                caller("db", "10.0.0.0/8"),
+                policy("open"),
+                Err(SourceNotAllowedForCaller),
+            ),
             (caller("wiki", "open"), policy("open"), Err(NotGranted)),
-            (CallerState { ended: Some(TokenExpired), ..valid }, policy("open"), Err(TokenExpired)),
+            (
+                CallerState {
+                    ended: Some(TokenExpired),
+                    ..valid
+                },
+                policy("open"),
+                Err(TokenExpired),
+            ),
         ] {
-            assert_eq!(ENTRIES.map(|entry| decide(&request(entry), Some(&caller), &policy)), [expected; 4]);
+            assert_eq!(
+                ENTRIES.map(|entry| decide(&request(entry), Some(&caller), &policy)),
+                [expected; 4]
+            );
         }
     }
 
@@ -257,17 +353,33 @@ mod tests {
         let mut etl = caller("db", "open");
         Arc::make_mut(&mut etl.principal).caller = Some(CallerId::from_random(1));
         for (target, expected) in [
-            (LockTarget::Customer(CustomerId::from_random(1)), Err(Locked("customer"))),
+            (
+                LockTarget::Customer(CustomerId::from_random(1)),
+                Err(Locked("customer")),
+            ),
             (LockTarget::Customer(CustomerId::from_random(2)), Ok(())),
             (LockTarget::Group(test_group_id()), Err(Locked("group"))),
-            (LockTarget::Resource(test_group_id(), name("db")), Err(Locked("resource"))),
+            (
+                LockTarget::Resource(test_group_id(), name("db")),
+                Err(Locked("resource")),
+            ),
             (LockTarget::Resource(test_group_id(), name("wiki")), Ok(())),
-            (LockTarget::Caller(CallerId::from_random(1)), Err(Locked("caller"))),
+            (
+                LockTarget::Caller(CallerId::from_random(1)),
+                Err(Locked("caller")),
+            ),
             (LockTarget::Caller(CallerId::from_random(2)), Ok(())),
         ] {
             let customer = Some(CustomerId::from_random(1));
-            let policy = GroupPolicy { customer, locks: GroupLocks::of(target), ..policy("open") };
-            assert_eq!(ENTRIES.map(|entry| decide(&request(entry), Some(&etl), &policy)), [expected; 4]);
+            let policy = GroupPolicy {
+                customer,
+                locks: GroupLocks::of(target),
+                ..policy("open")
+            };
+            assert_eq!(
+                ENTRIES.map(|entry| decide(&request(entry), Some(&etl), &policy)),
+                [expected; 4]
+            );
         }
     }
 }

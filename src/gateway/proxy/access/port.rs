@@ -45,7 +45,10 @@ impl PortLease {
     pub(crate) fn new(key: ResourceKey, caller: &CallerRecord) -> Self {
         let permissions = Principal::for_resource(Arc::default(), &key).permissions;
         Self {
-            credential: Credential::new(Principal { permissions, ..caller.into() }),
+            credential: Credential::new(Principal {
+                permissions,
+                ..caller.into()
+            }),
             key,
             protocol: Mutex::default(),
             expires_s: AtomicU64::new(caller.expires_s.unwrap_or(u64::MAX)),

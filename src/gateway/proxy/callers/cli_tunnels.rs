@@ -32,10 +32,12 @@ use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     tls::TlsStream,
 };
-use warren_protocols::{caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
+use warren_protocols::{
+    caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION,
+};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, NegotiatedTunnel, OpenResult, SessionKind,
-    SessionStream, TunnelHandle, TunnelRole,
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, NegotiatedTunnel, OpenResult,
+    SessionKind, SessionStream, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade},
     echo::serve_echo,
     websocket::WebSocketSide,
@@ -149,15 +151,24 @@ impl CallerTunnels {
     }
 
     fn check_tunnel_limit(&self, principal: &Principal) -> Result<(), CallerError> {
-        let uses_token =
-            |tunnel: &&CallerTunnel| tunnel.is_open && tunnel.client.has_token(&principal.token_hash);
+        let uses_token = |tunnel: &&CallerTunnel| {
+            tunnel.is_open && tunnel.client.has_token(&principal.token_hash)
+        };
         let open_count = self.tunnels.lock().values().filter(uses_token).count();
-        if open_count >= MAX_TUNNELS_PER_TOKEN { Err(CallerError::TunnelLimit) } else { Ok(()) }
+        if open_count >= MAX_TUNNELS_PER_TOKEN {
+            Err(CallerError::TunnelLimit)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the caller's S3 credentials as JSON.
     fn s3_keys_json(&self, principal: &Principal) -> String {
-        let secret_key = self.services.authenticator.access_keys.secret_key_for(&principal.token_hash);
+        let secret_key = self
+            .services
+            .authenticator
+            .access_keys
+            .secret_key_for(&principal.token_hash);
         serde_json::json!({ "access_key": access_key_id_for_hash(&principal.token_hash), "secret_key": secret_key })
             .to_string()
     }
@@ -170,11 +181,21 @@ impl CallerTunnels {
         remote_addr: SocketAddr,
     ) -> Result<Response<Body>, CallerError> {
         self.check_tunnel_limit(&principal)?;
-        let permit = self.permits.clone().try_acquire_owned().map_err(|_| CallerError::TunnelLimit)?;
-        let share = principal.tenant.map(|tenant| self.tenant_limiter.try_acquire(tenant)).transpose();
+        let permit = self
+            .permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| CallerError::TunnelLimit)?;
+        let share = principal
+            .tenant
+            .map(|tenant| self.tenant_limiter.try_acquire(tenant))
+            .transpose();
         let permit = (permit, share.map_err(|_| CallerError::TunnelLimit)?);
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        self.services.tasks.spawn(self.clone().serve(upgrading, principal, remote_addr, permit));
+        self.services.tasks.spawn(
+            self.clone()
+                .serve(upgrading, principal, remote_addr, permit),
+        );
         Ok(response)
     }
 
@@ -191,16 +212,17 @@ impl CallerTunnels {
             gateway_id: self.gateway.number(),
             ..Hello::for_generation(generation, connection_seq, 0)
         };
-        let handshake = match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
-            Ok(handshake) => handshake,
-            Err(error) => {
-                return debug!(
-                    caller = &*principal.name,
-                    error = &error as &dyn Error,
-                    "caller tunnel handshake failed"
-                );
-            }
-        };
+        let handshake =
+            match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
+                Ok(handshake) => handshake,
+                Err(error) => {
+                    return debug!(
+                        caller = &*principal.name,
+                        error = &error as &dyn Error,
+                        "caller tunnel handshake failed"
+                    );
+                }
+            };
         if handshake.peer.is_bulk_connection() {
             drop(permit);
             return Box::pin(self.serve_bulk_connection(handshake, &principal)).await;
@@ -209,14 +231,25 @@ impl CallerTunnels {
             let mut tunnels = self.tunnels.lock();
             let process_id = handshake.peer.gateway_id;
             let mut clients = tunnels.values().map(|tunnel| &tunnel.client);
-            let known = clients.find(|client| client.owns_tunnel(process_id, &principal.token_hash)).cloned();
+            let known = clients
+                .find(|client| client.owns_tunnel(process_id, &principal.token_hash))
+                .cloned();
             let client = known.unwrap_or_else(|| {
                 let tracker = self.services.authenticator.revocations.clone();
-                Arc::new(TunnelClient::new(tracker, principal, process_id, connection_seq))
+                Arc::new(TunnelClient::new(
+                    tracker,
+                    principal,
+                    process_id,
+                    connection_seq,
+                ))
             });
             let (handle, driver) = self.bundles.join(client.bundle_id, handshake);
             tunnels.retain(|_, tunnel| tunnel.is_open || !Arc::ptr_eq(&tunnel.client, &client));
-            let tunnel = CallerTunnel { client: client.clone(), handle: handle.clone(), is_open: true };
+            let tunnel = CallerTunnel {
+                client: client.clone(),
+                handle: handle.clone(),
+                is_open: true,
+            };
             tunnels.insert(connection_seq, tunnel);
             (client, handle, driver)
         };
@@ -244,9 +277,17 @@ impl CallerTunnels {
     }
 
     /// Adds a bulk connection to the tunnel that its hello names, which must belong to the same client.
-    async fn serve_bulk_connection(&self, connection: NegotiatedTunnel<TlsStream>, principal: &Principal) {
+    async fn serve_bulk_connection(
+        &self,
+        connection: NegotiatedTunnel<TlsStream>,
+        principal: &Principal,
+    ) {
         let hello = connection.peer;
-        let client = self.tunnels.lock().get(&hello.connection_seq).map(|tunnel| tunnel.client.clone());
+        let client = self
+            .tunnels
+            .lock()
+            .get(&hello.connection_seq)
+            .map(|tunnel| tunnel.client.clone());
         let Some(client) =
             client.filter(|client| client.owns_tunnel(hello.gateway_id, &principal.token_hash))
         else {
@@ -255,12 +296,19 @@ impl CallerTunnels {
                 "bulk connection rejected: the caller has no such tunnel"
             );
         };
-        let owner = principal.tenant.map_or(BulkOwner::Token(principal.token_hash), BulkOwner::Tenant);
+        let owner = principal
+            .tenant
+            .map_or(BulkOwner::Token(principal.token_hash), BulkOwner::Tenant);
         let Ok(_permit) = self.bulk_limiter.try_acquire(owner) else {
             count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
-            return debug!(caller = &*principal.name, "bulk connection rejected: limit reached");
+            return debug!(
+                caller = &*principal.name,
+                "bulk connection rejected: limit reached"
+            );
         };
-        self.bundles.serve_bulk_connection(client.bundle_id, connection).await;
+        self.bundles
+            .serve_bulk_connection(client.bundle_id, connection)
+            .await;
     }
 
     /// Accepts sessions until the tunnel closes.
@@ -297,13 +345,21 @@ impl CallerTunnels {
         }
     }
 
-    async fn serve_control(&self, incoming: IncomingSession, client: &TunnelClient, remote_addr: SocketAddr) {
+    async fn serve_control(
+        &self,
+        incoming: IncomingSession,
+        client: &TunnelClient,
+        remote_addr: SocketAddr,
+    ) {
         let name = incoming.request().name.clone();
         let mut session = incoming.accept();
         let reply = match &*name {
             KEYS_SESSION => self.s3_keys_json(&client.principal()),
             RENEW_TOKEN_SESSION => {
-                let error = self.renew_token(&mut session, client, remote_addr).await.err();
+                let error = self
+                    .renew_token(&mut session, client, remote_addr)
+                    .await
+                    .err();
                 if let Some(error) = &error {
                     self.services.rejections.report(error, remote_addr, None);
                 }
@@ -331,20 +387,34 @@ impl CallerTunnels {
         if !matches!(received, Ok(Ok(_))) {
             return Err(CallerError::MissingToken);
         }
-        let principal = self.services.authenticator.authenticate_token(&token).await?;
+        let principal = self
+            .services
+            .authenticator
+            .authenticate_token(&token)
+            .await?;
         if !client.has_token(&principal.token_hash) {
             self.check_tunnel_limit(&principal)?;
         }
         let previous = client.principal().name.clone();
         info!(caller = &*principal.name, previous_caller = &*previous, %remote_addr, "caller tunnel switched to a new token");
-        client.renew(principal, |principal, key| self.services.resolver.is_allowed(principal, key));
+        client.renew(principal, |principal, key| {
+            self.services.resolver.is_allowed(principal, key)
+        });
         Ok(())
     }
 
-    fn serve_session(&self, incoming: IncomingSession, client: &TunnelClient, remote_addr: SocketAddr) {
+    fn serve_session(
+        &self,
+        incoming: IncomingSession,
+        client: &TunnelClient,
+        remote_addr: SocketAddr,
+    ) {
         // A target address has a port, and a resource name does not.
         let name = incoming.request().name.clone();
-        let (host, port) = match name.rsplit_once(':').map(|(host, port)| (host, port.parse())) {
+        let (host, port) = match name
+            .rsplit_once(':')
+            .map(|(host, port)| (host, port.parse()))
+        {
             Some((host, Ok(port))) => (host, Some(port)),
             _ => (&*name, None),
         };
@@ -354,20 +424,34 @@ impl CallerTunnels {
             Ok((key, credential)) => services.named_access(key, remote_addr, credential),
             Err(error) => {
                 let key = services.resolver.resolve_for_rejection_record(host);
-                let context = services.rejections.report(&error, remote_addr, key.as_ref());
-                incoming.reject(OpenResult::Denied, &context.compose(&error.to_string(), MAX_MESSAGE_LEN));
+                let context = services
+                    .rejections
+                    .report(&error, remote_addr, key.as_ref());
+                incoming.reject(
+                    OpenResult::Denied,
+                    &context.compose(&error.to_string(), MAX_MESSAGE_LEN),
+                );
                 return;
             }
         };
-        let Some(incoming) = services.dispatcher.apply_resume_timeout(incoming, &access.request.key) else {
+        let Some(incoming) = services
+            .dispatcher
+            .apply_resume_timeout(incoming, &access.request.key)
+        else {
             return;
         };
         match access.request.protocol {
             Some(Protocol::Login(protocol)) => {
-                services.tasks.spawn(self.logins.clone().serve_tunneled(protocol, incoming, access));
+                services.tasks.spawn(
+                    self.logins
+                        .clone()
+                        .serve_tunneled(protocol, incoming, access),
+                );
             }
             Some(Protocol::Http) => {
-                services.tasks.spawn(self.http.clone().serve_tunneled(incoming, access));
+                services
+                    .tasks
+                    .spawn(self.http.clone().serve_tunneled(incoming, access));
             }
             None => services.dispatcher.spawn_tunneled_session(incoming, access),
         }

@@ -30,7 +30,9 @@ impl Callers {
             return Err(CallerError::HttpVersion);
         }
         let authority = request.uri().authority();
-        let (host, port) = authority.map_or(("", None), |authority| (authority.host(), authority.port_u16()));
+        let (host, port) = authority.map_or(("", None), |authority| {
+            (authority.host(), authority.port_u16())
+        });
         let services = &self.services;
         let resource_key = services.resolver.resolve(&principal, host, port)?;
         let access = services.named_access(
@@ -43,10 +45,18 @@ impl Callers {
         match access.request.protocol {
             Some(Protocol::Login(protocol)) => {
                 let upgrading = PendingUpgrade::from_request(request);
-                tasks.spawn(self.logins.clone().serve_connect(protocol, upgrading, access));
+                tasks.spawn(
+                    self.logins
+                        .clone()
+                        .serve_connect(protocol, upgrading, access),
+                );
             }
             Some(Protocol::Http) => {
-                tasks.spawn(self.http.clone().serve_connect(PendingUpgrade::from_request(request), access));
+                tasks.spawn(
+                    self.http
+                        .clone()
+                        .serve_connect(PendingUpgrade::from_request(request), access),
+                );
             }
             None => {
                 let opened = dispatcher.open_session(access, SessionPurpose::Plain).await;

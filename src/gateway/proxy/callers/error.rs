@@ -37,15 +37,24 @@ pub(super) enum CallerError {
     #[error(
         "resource `{requested}` does not exist or `{caller}` is not allowed to use it; allowed resources include {example}"
     )]
-    NotAllowed { caller: String, requested: String, example: String },
+    NotAllowed {
+        caller: String,
+        requested: String,
+        example: String,
+    },
     #[error(
         "resource `{requested}` does not exist, or `{caller}` is not allowed to use it; this caller currently \
          has no access to any resources"
     )]
     NoResources { caller: String, requested: String },
     #[error("`{requested}` is ambiguous; specify one of {candidates}")]
-    Ambiguous { requested: String, candidates: String },
-    #[error("this token has access to multiple databases; set the database name to one of {candidates}")]
+    Ambiguous {
+        requested: String,
+        candidates: String,
+    },
+    #[error(
+        "this token has access to multiple databases; set the database name to one of {candidates}"
+    )]
     AmbiguousDatabase { candidates: String },
     #[error("an API token cannot be used as a password; create a caller, and use its token")]
     ApiTokenAsPassword,
@@ -143,7 +152,11 @@ impl CallerError {
             Self::MissingToken => "token required; use a caller token as the password".to_owned(),
             _ => self.to_string(),
         };
-        Rejection { kind, message, context: Some(context) }
+        Rejection {
+            kind,
+            message,
+            context: Some(context),
+        }
     }
 
     fn status(&self) -> StatusCode {
@@ -175,17 +188,25 @@ impl CallerError {
     }
 
     /// Converts this error to an HTTP response. If `is_proxy_request` is set, a 401 becomes a 407.
-    pub(super) fn into_response(self, context: &FailureContext, is_proxy_request: bool) -> Response<Body> {
+    pub(super) fn into_response(
+        self,
+        context: &FailureContext,
+        is_proxy_request: bool,
+    ) -> Response<Body> {
         let (status, challenge) = match self.status() {
-            StatusCode::UNAUTHORIZED if is_proxy_request => {
-                (StatusCode::PROXY_AUTHENTICATION_REQUIRED, Some(header::PROXY_AUTHENTICATE))
-            }
+            StatusCode::UNAUTHORIZED if is_proxy_request => (
+                StatusCode::PROXY_AUTHENTICATION_REQUIRED,
+                Some(header::PROXY_AUTHENTICATE),
+            ),
             StatusCode::UNAUTHORIZED => (StatusCode::UNAUTHORIZED, Some(header::WWW_AUTHENTICATE)),
             status => (status, None),
         };
         let mut response = failure_response(status, context, &self.to_string());
         if let Some(challenge) = challenge {
-            response.headers_mut().insert(challenge, HeaderValue::from_static("Basic realm=\"warren\""));
+            response.headers_mut().insert(
+                challenge,
+                HeaderValue::from_static("Basic realm=\"warren\""),
+            );
         }
         response
     }

@@ -16,7 +16,10 @@ use std::{
 
 use axum::{
     body::Body,
-    http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header, uri::Authority},
+    http::{
+        HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header,
+        uri::Authority,
+    },
 };
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
@@ -47,8 +50,8 @@ use warren_net::{
 use warren_protocols::{
     frontend::TLS_HANDSHAKE,
     http::{
-        ALPN, CredentialKind, Origin, OriginRewriter, find_method_override, has_unsupported_transfer_coding,
-        is_refused_method, sandbox_response,
+        ALPN, CredentialKind, Origin, OriginRewriter, find_method_override,
+        has_unsupported_transfer_coding, is_refused_method, sandbox_response,
     },
     s3::{headers_from_query, is_signed},
 };
@@ -202,10 +205,15 @@ impl HttpFrontend {
         port: Port,
         mut ticket: Ticket,
     ) {
-        let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
+        let Ok(permit) = self
+            .connection_limiter
+            .try_acquire(client_source_address(remote_addr.ip()))
+        else {
             return count_rejected_request("http_connection_limit");
         };
-        let Ok(local) = socket.local_addr() else { return count_rejected_request("handshake_failed") };
+        let Ok(local) = socket.local_addr() else {
+            return count_rejected_request("handshake_failed");
+        };
         let accepted = tokio::select! {
             accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_tls_or_plaintext(socket, remote_addr)) => accepted,
             () = ticket.evicted() => return count_rejected_request("login_evicted"),
@@ -214,7 +222,12 @@ impl HttpFrontend {
             ports: vec![local.port()],
             entry: port.entry,
             lease: port.lease,
-            shares_host_with_customers: self.services.resolver.registry.directory().has_multiple_customers(),
+            shares_host_with_customers: self
+                .services
+                .resolver
+                .registry
+                .directory()
+                .has_multiple_customers(),
             ..HttpConnection::new(&self, port.key, remote_addr, is_tls, None)
         };
         match accepted {
@@ -246,7 +259,10 @@ impl HttpFrontend {
         resource_key: ResourceKey,
         ticket: Ticket,
     ) {
-        let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
+        let Ok(permit) = self
+            .connection_limiter
+            .try_acquire(client_source_address(remote_addr.ip()))
+        else {
             return count_rejected_request("http_connection_limit");
         };
         limit_unsent_socket_bytes(stream.socket());
@@ -256,8 +272,12 @@ impl HttpFrontend {
         let Ok(local) = stream.socket().local_addr() else {
             return count_rejected_request("handshake_failed");
         };
-        state.ports = std::iter::once(local.port()).chain(self.public_port).collect();
-        Arc::new(state).serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket)).await;
+        state.ports = std::iter::once(local.port())
+            .chain(self.public_port)
+            .collect();
+        Arc::new(state)
+            .serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket))
+            .await;
         drop(permit);
     }
 
@@ -268,7 +288,9 @@ impl HttpFrontend {
     ) -> std::io::Result<AcceptedStream> {
         limit_unsent_socket_bytes(&socket);
         if peek_first_byte(&socket, remote_addr).await? == Some(TLS_HANDSHAKE) {
-            return Ok(AcceptedStream::Tls(Box::new(TlsStream::accept(self.tls_config(), socket).await?)));
+            return Ok(AcceptedStream::Tls(Box::new(
+                TlsStream::accept(self.tls_config(), socket).await?,
+            )));
         }
         Ok(AcceptedStream::Plain(socket))
     }
@@ -278,7 +300,10 @@ impl HttpFrontend {
 fn limit_unsent_socket_bytes(socket: &TcpStream) {
     #[cfg(target_os = "linux")]
     if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
-        debug!(error = &error as &dyn Error, "failed to set TCP_NOTSENT_LOWAT on caller socket");
+        debug!(
+            error = &error as &dyn Error,
+            "failed to set TCP_NOTSENT_LOWAT on caller socket"
+        );
     }
     #[cfg(not(target_os = "linux"))]
     let _ = socket;
@@ -321,12 +346,16 @@ impl HttpConnection {
 
     /// Returns this state with the address of one request's client, which a trusted proxy may name.
     fn for_request(self: &Arc<Self>, headers: &HeaderMap) -> Arc<Self> {
-        let remote_addr = request_address(&self.services().trusted_proxies, self.remote_addr, headers);
+        let remote_addr =
+            request_address(&self.services().trusted_proxies, self.remote_addr, headers);
         // Inside a caller's tunnel, the headers are the caller's own.
         if remote_addr == self.remote_addr || self.is_preauthenticated {
             return self.clone();
         }
-        Arc::new(Self { remote_addr, ..Self::clone(self) })
+        Arc::new(Self {
+            remote_addr,
+            ..Self::clone(self)
+        })
     }
 
     fn services(&self) -> &CallerServices {
@@ -335,8 +364,12 @@ impl HttpConnection {
 
     fn access(&self, credential: Option<Arc<Credential>>) -> Access {
         let key = self.resource_key.clone();
-        let request =
-            AccessRequest { key, from: self.remote_addr, entry: self.entry, protocol: Some(Protocol::Http) };
+        let request = AccessRequest {
+            key,
+            from: self.remote_addr,
+            entry: self.entry,
+            protocol: Some(Protocol::Http),
+        };
         self.services().dispatcher.access(request, credential)
     }
 
@@ -370,12 +403,15 @@ impl HttpConnection {
                 let mut response = state.handle_request(DrainingBody::wrap(request)).await;
                 let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
                 if is_http1 && !is_upgrade && state.services().keep_alive_ended.is_cancelled() {
-                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                    response
+                        .headers_mut()
+                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
                 Ok::<_, Infallible>(response)
             }
         });
-        let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
+        let mut connection =
+            pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
         let mut deadline = pin!(self.enforce_authentication_deadline(ticket));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -390,7 +426,9 @@ impl HttpConnection {
             }
         };
         match ended {
-            Ok(()) if self.is_preauthenticated || self.authorized.is_cancelled() => monitor.close_on_drop(),
+            Ok(()) if self.is_preauthenticated || self.authorized.is_cancelled() => {
+                monitor.close_on_drop()
+            }
             // An unauthenticated connection stays evictable until its socket is closed.
             Ok(()) => tokio::select! {
                 () = monitor.close_gracefully() => {}
@@ -399,7 +437,9 @@ impl HttpConnection {
             Err(error) => {
                 trace!(remote_addr = %self.remote_addr, error = &*error, "connection closed with an error");
                 // hyper has answered a malformed request, and a reset would discard that response.
-                let is_malformed = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
+                let is_malformed = error
+                    .downcast_ref::<hyper::Error>()
+                    .is_some_and(hyper::Error::is_parse);
                 if is_malformed && self.is_preauthenticated {
                     monitor.close_on_drop();
                 }
@@ -432,7 +472,9 @@ impl HttpConnection {
     /// Resolves with a metric label if the connection times out or is evicted before any request is
     /// authorized.
     async fn enforce_authentication_deadline(&self, ticket: Option<Ticket>) -> &'static str {
-        let Some(mut ticket) = ticket else { return std::future::pending().await };
+        let Some(mut ticket) = ticket else {
+            return std::future::pending().await;
+        };
         tokio::select! {
             biased;
             () = self.authorized.cancelled() => {}
@@ -452,10 +494,18 @@ impl HttpConnection {
         } else {
             self.proxy_request(request, false).await
         };
-        if omits_body { response.map(|_| Body::empty()) } else { response }
+        if omits_body {
+            response.map(|_| Body::empty())
+        } else {
+            response
+        }
     }
 
-    async fn proxy_request(&self, mut request: Request<DrainingBody>, is_signed: bool) -> Response<Body> {
+    async fn proxy_request(
+        &self,
+        mut request: Request<DrainingBody>,
+        is_signed: bool,
+    ) -> Response<Body> {
         let _busy = self.busy.clone();
         self.request_count.fetch_add(1, Relaxed);
         let presented = PresentedToken::extract(request.headers_mut());
@@ -473,7 +523,11 @@ impl HttpConnection {
                 "this HTTP resource no longer exists",
             );
         };
-        if let Some(name) = self.server_name.as_deref().filter(|name| !matches_server_name(name, &host)) {
+        if let Some(name) = self
+            .server_name
+            .as_deref()
+            .filter(|name| !matches_server_name(name, &host))
+        {
             // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
             // 421.
             let text = format!("this connection was established for a different host ({name})");
@@ -488,7 +542,12 @@ impl HttpConnection {
         if let Err(denial @ Denial::SourceNotAllowed) = anonymous {
             let reason = denial.failure().as_str();
             let text = denial.to_string();
-            dispatcher.sessions().record_rejection(Some(&self.resource_key), self.remote_addr, reason, &text);
+            dispatcher.sessions().record_rejection(
+                Some(&self.resource_key),
+                self.remote_addr,
+                reason,
+                &text,
+            );
             return rejection_response(StatusCode::FORBIDDEN, reason, &text);
         }
         if self.is_preauthenticated && !policy.is_trusted_host {
@@ -505,7 +564,9 @@ impl HttpConnection {
         }
         let presented = presented.filter(|_| !is_by_signature);
         let session = self.read_session_cookie(request.headers(), &origin);
-        let is_basic = presented.as_ref().is_some_and(|presented| presented.is_basic_auth);
+        let is_basic = presented
+            .as_ref()
+            .is_some_and(|presented| presented.is_basic_auth);
         let credential = if is_by_signature || presented.is_some() && !is_basic {
             CredentialKind::Explicit
         } else if is_basic || session.is_some() {
@@ -518,10 +579,13 @@ impl HttpConnection {
         }
         let by_cookie = session.map(|session| RequestProof::Signed(session.token_hash));
         let proof = match is_by_signature {
-            true => self.verify_signature(&request).map(|hash| Some(RequestProof::Signed(hash))),
-            false => {
-                Ok(presented.as_ref().map(|presented| RequestProof::Token(&presented.token)).or(by_cookie))
-            }
+            true => self
+                .verify_signature(&request)
+                .map(|hash| Some(RequestProof::Signed(hash))),
+            false => Ok(presented
+                .as_ref()
+                .map(|presented| RequestProof::Token(&presented.token))
+                .or(by_cookie)),
         };
         let authenticated = match proof {
             Ok(proof) => self.authenticate(proof, policy.requires_token).await,
@@ -543,11 +607,19 @@ impl HttpConnection {
             }
         };
         if self.tenant_permit.get().is_none() {
-            let tenant = self.services().resolver.registry.directory().tenant(self.resource_key.group);
+            let tenant = self
+                .services()
+                .resolver
+                .registry
+                .directory()
+                .tenant(self.resource_key.group);
             let Ok(permit) = self.frontend.tenant_limiter.try_acquire(tenant) else {
-                let text =
-                    "this customer's resources have reached their share of the gateway's HTTP connections";
-                return self.reject(StatusCode::SERVICE_UNAVAILABLE, "http_connection_limit", text);
+                let text = "this customer's resources have reached their share of the gateway's HTTP connections";
+                return self.reject(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "http_connection_limit",
+                    text,
+                );
             };
             self.tenant_permit.get_or_init(|| permit);
         }
@@ -566,9 +638,12 @@ impl HttpConnection {
             return self.reject(StatusCode::BAD_REQUEST, "method_override", &text);
         }
         if has_unsupported_transfer_coding(request.headers()) {
-            let text =
-                "the only supported Transfer-Encoding is chunked; use Content-Encoding to compress a body";
-            return self.reject(StatusCode::NOT_IMPLEMENTED, "unsupported_transfer_coding", text);
+            let text = "the only supported Transfer-Encoding is chunked; use Content-Encoding to compress a body";
+            return self.reject(
+                StatusCode::NOT_IMPLEMENTED,
+                "unsupported_transfer_coding",
+                text,
+            );
         }
         if is_s3 {
             let Some(headers) = headers_from_query(request.uri()) else {
@@ -589,11 +664,14 @@ impl HttpConnection {
             return rejection_response(StatusCode::BAD_GATEWAY, "invalid_request", text);
         }
         let signed_in = authenticated.as_ref().filter(|_| is_basic);
-        let cookie = signed_in
-            .and_then(|caller| self.issue_session_cookie(caller.principal().token_hash, session, &origin));
+        let cookie = signed_in.and_then(|caller| {
+            self.issue_session_cookie(caller.principal().token_hash, session, &origin)
+        });
         let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
-        let mut response = self.forward_request(request, policy, self.access(authenticated)).await;
+        let mut response = self
+            .forward_request(request, policy, self.access(authenticated))
+            .await;
         if is_served_by_agent {
             response.headers_mut().remove(header::SET_COOKIE);
         }
@@ -615,20 +693,35 @@ impl HttpConnection {
         let public = origin.clone();
         let rewriter = match &resource.kind {
             ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
-            ResourceKind::Folder(_) | ResourceKind::Commands(_) => OriginRewriter::served_by_agent(public),
+            ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
+                OriginRewriter::served_by_agent(public)
+            }
             ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
         };
         let rewriter = rewriter.with_cookie_scope(self.cookie_scope(origin));
         let resolver = &self.services().resolver;
-        let label = resolver.registry.directory().group_label(self.resource_key.group);
+        let label = resolver
+            .registry
+            .directory()
+            .group_label(self.resource_key.group);
         let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
-        let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
-        let target_host = resource.target().map_or(name.as_str(), |target| target.server_name());
+        let name = format!(
+            "{}.{}",
+            label.rsplit('/').next().unwrap_or_default(),
+            self.resource_key.resource
+        );
+        let target_host = resource
+            .target()
+            .map_or(name.as_str(), |target| target.server_name());
         let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
         let is_privileged = resource.uses_site_privileges();
-        let requires_token = if self.lease.is_some() { is_privileged } else { refuses_anonymous };
+        let requires_token = if self.lease.is_some() {
+            is_privileged
+        } else {
+            refuses_anonymous
+        };
         Some(RequestPolicy {
             rewriter,
             requires_token,
@@ -645,7 +738,11 @@ impl HttpConnection {
         proof: Option<RequestProof<'_>>,
         requires_token: bool,
     ) -> Result<Option<Arc<Credential>>, CallerError> {
-        let last = self.last_caller.lock().clone().filter(|credential| !credential.has_ended());
+        let last = self
+            .last_caller
+            .lock()
+            .clone()
+            .filter(|credential| !credential.has_ended());
         if self.is_preauthenticated {
             return last.map(Some).ok_or(CallerError::UnknownToken);
         }
@@ -658,12 +755,20 @@ impl HttpConnection {
         };
         if let Some(lease) = &self.lease {
             let is_own = hash == lease.token_hash() && !lease.credential.has_ended();
-            return is_own.then(|| Some(lease.credential.clone())).ok_or(CallerError::UnknownToken);
+            return is_own
+                .then(|| Some(lease.credential.clone()))
+                .ok_or(CallerError::UnknownToken);
         }
-        if let Some(credential) = last.filter(|credential| credential.principal().token_hash == hash) {
+        if let Some(credential) =
+            last.filter(|credential| credential.principal().token_hash == hash)
+        {
             return Ok(Some(credential));
         }
-        let CallerServices { authenticator, resolver, .. } = self.services();
+        let CallerServices {
+            authenticator,
+            resolver,
+            ..
+        } = self.services();
         let principal = match proof {
             Some(RequestProof::Token(token)) => authenticator.authenticate_token(token).await?,
             _ => authenticator.authenticate_token_hash(hash).await?,
@@ -686,19 +791,34 @@ fn matches_server_name(name: &str, host: &str) -> bool {
 
 /// Returns the request's authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
 fn request_authority<B>(request: &Request<B>) -> String {
-    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default();
-    host.parse::<Authority>().map(|host| host.to_string()).unwrap_or_default()
+    let header = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    let host = request
+        .uri()
+        .authority()
+        .map(Authority::as_str)
+        .or(header)
+        .unwrap_or_default();
+    host.parse::<Authority>()
+        .map(|host| host.to_string())
+        .unwrap_or_default()
 }
 
 /// Responds to a cleartext request that needs a token. `GET` and `HEAD` are redirected to HTTPS, and others
 /// are rejected.
 fn tls_required_response<B>(request: &Request<B>, host: &str) -> Response<Body> {
     count_rejected_request("tls_required");
-    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    let path = request
+        .uri()
+        .path_and_query()
+        .map_or("/", |path| path.as_str());
     let text = "this port requires TLS; use https://";
-    let is_redirectable = matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
-    let Some(Ok(location)) = is_redirectable.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
+    let is_redirectable =
+        matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
+    let Some(Ok(location)) =
+        is_redirectable.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
     else {
         return rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
     };

@@ -17,7 +17,9 @@ use tracing::debug;
 use warren_core::{config::LoginProtocol, limits::keyed_rate_limit::RateLimit};
 use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
-    frontend::{AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT},
+    frontend::{
+        AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT,
+    },
     frontend_for,
     stream::{DynStream, ProxyStream},
 };
@@ -75,8 +77,18 @@ impl LoginServer {
         let protocols = LoginProtocol::ALL.map(|protocol| {
             let frontend = frontend_for(protocol);
             let mut tls = tls.clone();
-            tls.alpn_protocols = frontend.alpn().iter().map(|id| id.as_bytes().to_vec()).collect();
-            (protocol, ProtocolHandler { frontend, tls: Arc::new(tls) })
+            tls.alpn_protocols = frontend
+                .alpn()
+                .iter()
+                .map(|id| id.as_bytes().to_vec())
+                .collect();
+            (
+                protocol,
+                ProtocolHandler {
+                    frontend,
+                    tls: Arc::new(tls),
+                },
+            )
         });
         Self {
             protocols: protocols.into(),
@@ -89,16 +101,22 @@ impl LoginServer {
 
     /// Returns the protocol of a connection to the main port that starts with `first_byte`.
     pub(super) fn detect_protocol(&self, first_byte: u8) -> Option<LoginProtocol> {
-        LoginProtocol::ALL
-            .into_iter()
-            .find(|protocol| self.protocols[protocol].frontend.recognizes_first_byte(first_byte))
+        LoginProtocol::ALL.into_iter().find(|protocol| {
+            self.protocols[protocol]
+                .frontend
+                .recognizes_first_byte(first_byte)
+        })
     }
 
     /// Returns the protocol whose ALPN ID a client of the main port offers.
     pub(super) fn detect_protocol_by_alpn(&self, hello: &ClientHello<'_>) -> Option<LoginProtocol> {
         hello.alpn()?.find_map(|offered| {
             LoginProtocol::ALL.into_iter().find(|protocol| {
-                self.protocols[protocol].frontend.alpn().iter().any(|id| id.as_bytes() == offered)
+                self.protocols[protocol]
+                    .frontend
+                    .alpn()
+                    .iter()
+                    .any(|id| id.as_bytes() == offered)
             })
         })
     }
@@ -119,7 +137,9 @@ impl LoginServer {
         // The handshake's state is large. This block frees it before the session starts.
         let established = {
             let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
-            let mut handshake = self.protocols[&protocol].frontend.handshake(client, &context);
+            let mut handshake = self.protocols[&protocol]
+                .frontend
+                .handshake(client, &context);
             let finished = tokio::select! {
                 biased;
                 () = context.authenticated() => None,
@@ -150,7 +170,9 @@ impl LoginServer {
     ) {
         let mut client = incoming.accept();
         let downstream = client.retirement_handle();
-        let session = self.handshake_tunneled(protocol, &mut client, access, Some(downstream.clone())).await;
+        let session = self
+            .handshake_tunneled(protocol, &mut client, access, Some(downstream.clone()))
+            .await;
         if let Some(session) = session {
             return session.relay(client).await;
         }
@@ -170,13 +192,17 @@ impl LoginServer {
         upgrading: PendingUpgrade,
         access: Access,
     ) {
-        let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else { return };
+        let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else {
+            return;
+        };
         // Clients must wait for the response to `CONNECT`.
         if !upgraded.read_buf.is_empty() {
             return;
         }
         let mut client = upgraded.stream;
-        let session = self.handshake_tunneled(protocol, &mut client, access, None).await;
+        let session = self
+            .handshake_tunneled(protocol, &mut client, access, None)
+            .await;
         if let Some(session) = session {
             session.splice(ProxyStream::new(client)).await;
         }
@@ -190,7 +216,10 @@ impl LoginServer {
         downstream: Option<RetirementHandle>,
     ) -> Option<Box<dyn AgentSession>> {
         let remote_addr = access.request.from;
-        let route = LoginRoute { resource: Some(access.request.key.clone()), ..LoginRoute::default() };
+        let route = LoginRoute {
+            resource: Some(access.request.key.clone()),
+            ..LoginRoute::default()
+        };
         let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
         let caller = LoginCaller {
             server: self.clone(),
@@ -200,7 +229,10 @@ impl LoginServer {
             is_routed_by_database: false,
             downstream,
         };
-        let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
+        let result = self.protocols[&protocol]
+            .frontend
+            .handshake_tunneled(client, &caller, &context)
+            .await;
         report_handshake_error(result, remote_addr)
     }
 }

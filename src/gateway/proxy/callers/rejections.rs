@@ -40,9 +40,15 @@ impl RejectionReporter {
         let (key, caller) = attribute_rejection(error, key);
         let key = key.as_ref();
         let detail = customer_visible_detail(error);
-        let session = self.sessions.record_caller_rejection(key, remote_addr, caller, reason, &detail);
+        let session =
+            self.sessions
+                .record_caller_rejection(key, remote_addr, caller, reason, &detail);
         let is_authenticated = error.is_after_authentication();
-        let sampler = if is_authenticated { failed_session_sampler(true) } else { &UNAUTHENTICATED };
+        let sampler = if is_authenticated {
+            failed_session_sampler(true)
+        } else {
+            &UNAUTHENTICATED
+        };
         sampled!(
             in sampler,
             info,
@@ -54,8 +60,15 @@ impl RejectionReporter {
             error = error as &dyn Error,
             "caller rejected"
         );
-        let session = if is_authenticated { session } else { String::new() };
-        FailureContext { session, ..FailureContext::gateway(reason) }
+        let session = if is_authenticated {
+            session
+        } else {
+            String::new()
+        };
+        FailureContext {
+            session,
+            ..FailureContext::gateway(reason)
+        }
     }
 
     /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic
@@ -83,13 +96,21 @@ fn attribute_rejection<'a>(
     error: &'a CallerError,
     requested: Option<&ResourceKey>,
 ) -> (Option<ResourceKey>, Option<&'a str>) {
-    let CallerError::TokenExpired { caller, grants } = error else { return (requested.cloned(), None) };
+    let CallerError::TokenExpired { caller, grants } = error else {
+        return (requested.cloned(), None);
+    };
     let key = requested.cloned().or_else(|| match &**grants {
-        [only] => Some(ResourceKey { group: only.group, resource: only.resource.clone()? }),
+        [only] => Some(ResourceKey {
+            group: only.group,
+            resource: only.resource.clone()?,
+        }),
         _ => None,
     });
-    let is_visible =
-        key.as_ref().is_none_or(|key| grants.iter().any(|grant| grant.covers(key.group, &key.resource)));
+    let is_visible = key.as_ref().is_none_or(|key| {
+        grants
+            .iter()
+            .any(|grant| grant.covers(key.group, &key.resource))
+    });
     (key, is_visible.then_some(caller.as_str()))
 }
 
@@ -107,7 +128,9 @@ fn customer_visible_detail(error: &CallerError) -> String {
             "the request matches more than one resource"
         }
         CallerError::UnknownHost { .. } => "no resource matches the hostname",
-        CallerError::LoginUnsupported { .. } => "the resource does not accept this type of database login",
+        CallerError::LoginUnsupported { .. } => {
+            "the resource does not accept this type of database login"
+        }
         CallerError::ResourceNotNamed { .. } => "the login does not name its resource",
         CallerError::CustomerNotNamed { .. } => "the request does not name its customer",
         CallerError::InvalidAccessKey => "invalid S3 access key",
@@ -137,16 +160,31 @@ mod tests {
 
     #[test]
     fn expired_caller_is_named_only_where_it_had_access() {
-        let key = |resource: &str| ResourceKey { group: test_group_id(), resource: name(resource) };
+        let key = |resource: &str| ResourceKey {
+            group: test_group_id(),
+            resource: name(resource),
+        };
         let expired = |resource: Option<&str>| CallerError::TokenExpired {
             caller: "etl".to_owned(),
-            grants: Box::new([ResourceGrant { group: test_group_id(), resource: resource.map(name) }]),
+            grants: Box::new([ResourceGrant {
+                group: test_group_id(),
+                resource: resource.map(name),
+            }]),
         };
         let one = expired(Some("db"));
         let all = expired(None);
-        assert_eq!(attribute_rejection(&one, Some(&key("db"))), (Some(key("db")), Some("etl")));
-        assert_eq!(attribute_rejection(&one, Some(&key("wiki"))), (Some(key("wiki")), None));
-        assert_eq!(attribute_rejection(&one, None), (Some(key("db")), Some("etl")));
+        assert_eq!(
+            attribute_rejection(&one, Some(&key("db"))),
+            (Some(key("db")), Some("etl"))
+        );
+        assert_eq!(
+            attribute_rejection(&one, Some(&key("wiki"))),
+            (Some(key("wiki")), None)
+        );
+        assert_eq!(
+            attribute_rejection(&one, None),
+            (Some(key("db")), Some("etl"))
+        );
         assert_eq!(attribute_rejection(&all, None), (None, Some("etl")));
     }
 }

@@ -88,7 +88,9 @@ impl ResourceResolver {
         // Any customer can choose names that spell a target's address, so a short name does not take
         // precedence over one.
         let address = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
-        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        let port = address
+            .rsplit_once(':')
+            .and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_some() && !is_full_name && self.spans_customers(principal) {
             // Any customer can choose its targets too, and so claim an address at another customer's site.
             return Err(CallerError::CustomerNotNamed { requested: address });
@@ -97,7 +99,9 @@ impl ResourceResolver {
             let has_target = |resource: &Resource| {
                 // Clients disagree on whether they send a host name's final dot.
                 let plain = |address: &str| address.replace(".:", ":").to_ascii_lowercase();
-                resource.targets().any(|target| plain(&target.to_string()) == plain(&address))
+                resource
+                    .targets()
+                    .any(|target| plain(&target.to_string()) == plain(&address))
             };
             let endpoints = self.filter_endpoints(principal, has_target);
             found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));
@@ -121,32 +125,49 @@ impl ResourceResolver {
         requested: String,
         port: Option<u16>,
     ) -> Result<ResourceKey, CallerError> {
-        let has_port = |resource: &Resource| resource.targets().any(|target| Some(target.port()) == port);
+        let has_port =
+            |resource: &Resource| resource.targets().any(|target| Some(target.port()) == port);
         let same_port = self.filter_endpoints(principal, has_port);
         let address = requested.parse::<SocketAddr>().ok();
-        let address = address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
+        let address =
+            address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
         let resolves = |key: &ResourceKey| {
             let group = self.registry.get_or_create_group(key.group);
             address.is_some_and(|address| group.resolves_to(&key.resource, address))
         };
-        let found: Vec<_> = same_port.iter().map(|endpoint| endpoint.key.clone()).filter(resolves).collect();
+        let found: Vec<_> = same_port
+            .iter()
+            .map(|endpoint| endpoint.key.clone())
+            .filter(resolves)
+            .collect();
         if !found.is_empty() {
             return self.only_match(found, &requested);
         }
         let caller = principal.name.to_string();
         Err(match same_port.into_iter().next() {
-            Some(endpoint) => CallerError::NotAllowed { caller, requested, example: endpoint.resource },
+            Some(endpoint) => CallerError::NotAllowed {
+                caller,
+                requested,
+                example: endpoint.resource,
+            },
             None => self.unresolved_error(principal, requested),
         })
     }
 
     /// Returns the resource in `found`, which is not empty, unless there are several.
-    fn only_match(&self, mut found: Vec<ResourceKey>, requested: &str) -> Result<ResourceKey, CallerError> {
+    fn only_match(
+        &self,
+        mut found: Vec<ResourceKey>,
+        requested: &str,
+    ) -> Result<ResourceKey, CallerError> {
         if found.len() == 1 {
             return Ok(found.remove(0));
         }
         let candidates: Vec<_> = found.iter().map(|key| self.full_name(key)).collect();
-        Err(CallerError::Ambiguous { requested: requested.to_owned(), candidates: candidates.join(", ") })
+        Err(CallerError::Ambiguous {
+            requested: requested.to_owned(),
+            candidates: candidates.join(", "),
+        })
     }
 
     /// Finds the allowed resources in `groups` that match `text` most specifically. Returns whether `text`
@@ -163,8 +184,16 @@ impl ResourceResolver {
             let found = matched.map(|(rank, resource)| (rank, ResourceKey { group, resource }));
             matches.extend(found.filter(|(_, key)| is_allowed(key)));
         }
-        let best = matches.iter().map(|(rank, _)| *rank).min().unwrap_or(NameMatch::Short);
-        let found = matches.into_iter().filter(|(rank, _)| *rank == best).map(|(_, key)| key).collect();
+        let best = matches
+            .iter()
+            .map(|(rank, _)| *rank)
+            .min()
+            .unwrap_or(NameMatch::Short);
+        let found = matches
+            .into_iter()
+            .filter(|(rank, _)| *rank == best)
+            .map(|(_, key)| key)
+            .collect();
         (best != NameMatch::Short, found)
     }
 
@@ -185,41 +214,63 @@ impl ResourceResolver {
         let host = without_final_dot(host).to_ascii_lowercase();
         let mut groups = self.registry.directory().stored_group_ids().into_iter();
         let (group, candidates) = match domain.parse_host(&host)? {
-            HostLabel::Readable { group, resource } => {
-                (groups.find(|id| *self.registry.directory().group_label(*id) == *group)?, vec![resource])
-            }
+            HostLabel::Readable { group, resource } => (
+                groups.find(|id| *self.registry.directory().group_label(*id) == *group)?,
+                vec![resource],
+            ),
             HostLabel::Generated(group) => {
                 let group = groups.find(|id| *id == group)?;
-                (group, self.registry.get_or_create_group(group).view()?.resources.keys().cloned().collect())
+                (
+                    group,
+                    self.registry
+                        .get_or_create_group(group)
+                        .view()?
+                        .resources
+                        .keys()
+                        .cloned()
+                        .collect(),
+                )
             }
         };
         let label = self.registry.directory().group_label(group);
-        let mut keys = candidates.into_iter().map(|resource| ResourceKey { group, resource });
+        let mut keys = candidates
+            .into_iter()
+            .map(|resource| ResourceKey { group, resource });
         keys.find(|key| {
             let resource_type = self.dispatcher.with_resource(key, Resource::resource_type);
-            resource_type
-                .is_some_and(|known| domain.resource_host(group, &label, &key.resource, known) == host)
+            resource_type.is_some_and(|known| {
+                domain.resource_host(group, &label, &key.resource, known) == host
+            })
         })
     }
 
     /// Returns whether `host` is below the resources' parent domain.
     pub(super) fn is_in_domain(&self, host: &str) -> bool {
-        self.domain.as_ref().is_some_and(|domain| domain.strip_domain(host).is_some())
+        self.domain
+            .as_ref()
+            .is_some_and(|domain| domain.strip_domain(host).is_some())
     }
 
     /// Returns what it means that a caller has arrived at a resource's host name.
     pub(super) const fn host_name_entry(&self) -> EntryPoint {
-        if self.trust_source_networks { EntryPoint::TrustedHostName } else { EntryPoint::Authenticated }
+        if self.trust_source_networks {
+            EntryPoint::TrustedHostName
+        } else {
+            EntryPoint::Authenticated
+        }
     }
 
     /// Returns the resource that a rejected caller named, without checking permissions. Returns `None` if the
     /// name matches groups of several customers, because the rejection could then be recorded for the wrong
     /// one.
     pub(super) fn resolve_for_rejection_record(&self, text: &str) -> Option<ResourceKey> {
-        let mut matches =
-            self.best_matches(text, self.registry.directory().stored_group_ids(), |_| true).1.into_iter();
+        let mut matches = self
+            .best_matches(text, self.registry.directory().stored_group_ids(), |_| true)
+            .1
+            .into_iter();
         let key = matches.next()?;
-        (matches.next().is_none() && self.dispatcher.with_resource(&key, |_| ()).is_some()).then_some(key)
+        (matches.next().is_none() && self.dispatcher.with_resource(&key, |_| ()).is_some())
+            .then_some(key)
     }
 
     /// Returns the caller's only resource with this protocol. `requested` is for the error message.
@@ -238,16 +289,24 @@ impl ResourceResolver {
             }),
             1 => Ok(candidates.remove(0).key),
             _ => {
-                let names: Vec<_> =
-                    candidates.iter().map(|candidate| candidate.resource.replace('/', ".")).collect();
-                Err(CallerError::AmbiguousDatabase { candidates: names.join(", ") })
+                let names: Vec<_> = candidates
+                    .iter()
+                    .map(|candidate| candidate.resource.replace('/', "."))
+                    .collect();
+                Err(CallerError::AmbiguousDatabase {
+                    candidates: names.join(", "),
+                })
             }
         }
     }
 
     /// Returns `GROUP/RESOURCE`, preceded by the customer if the group has one.
     pub(super) fn full_name(&self, key: &ResourceKey) -> String {
-        format!("{}/{}", self.registry.directory().group_label(key.group), key.resource)
+        format!(
+            "{}/{}",
+            self.registry.directory().group_label(key.group),
+            key.resource
+        )
     }
 
     fn filter_endpoints(
@@ -258,22 +317,36 @@ impl ResourceResolver {
         let mut endpoints = Vec::new();
         let permissions = self.current_permissions(principal);
         for group in self.accessible_groups(principal) {
-            let Some(view) = self.registry.get_or_create_group(group).view() else { continue };
+            let Some(view) = self.registry.get_or_create_group(group).view() else {
+                continue;
+            };
             let label = self.registry.directory().group_label(group);
             let resources = view.resources.iter();
             let allowed = resources.filter(|(name, entry)| {
-                self.permits(&permissions, &ResourceKey { group, resource: Name::clone(name) })
-                    && predicate(&entry.resource)
+                self.permits(
+                    &permissions,
+                    &ResourceKey {
+                        group,
+                        resource: Name::clone(name),
+                    },
+                ) && predicate(&entry.resource)
             });
-            endpoints.extend(allowed.map(|(name, entry)| CallerEndpoint {
-                resource: format!("{label}/{name}"),
-                // Folders and commands are served over HTTP.
-                port: entry.resource.target().map_or(80, |target| target.port()),
-                target_is_loopback:
-                    entry.resource.target().is_some_and(|target| is_loopback(target.server_name())),
-                protocol: entry.resource.protocol().map(Protocol::as_str),
-                description: entry.resource.description.clone(),
-                key: ResourceKey { group, resource: name.clone() },
+            endpoints.extend(allowed.map(|(name, entry)| {
+                CallerEndpoint {
+                    resource: format!("{label}/{name}"),
+                    // Folders and commands are served over HTTP.
+                    port: entry.resource.target().map_or(80, |target| target.port()),
+                    target_is_loopback: entry
+                        .resource
+                        .target()
+                        .is_some_and(|target| is_loopback(target.server_name())),
+                    protocol: entry.resource.protocol().map(Protocol::as_str),
+                    description: entry.resource.description.clone(),
+                    key: ResourceKey {
+                        group,
+                        resource: name.clone(),
+                    },
+                }
             }));
         }
         endpoints.sort_by(|left, right| left.resource.cmp(&right.resource));
@@ -295,18 +368,32 @@ impl ResourceResolver {
     pub(super) fn spans_customers(&self, principal: &Principal) -> bool {
         let groups = self.accessible_groups(principal).into_iter();
         let mut customers = groups.map(|group| self.registry.directory().customer(group));
-        customers.next().is_some_and(|first| customers.any(|other| other != first))
+        customers
+            .next()
+            .is_some_and(|first| customers.any(|other| other != first))
     }
 
     /// Returns the error for a caller that may not use the resource.
-    pub(super) fn not_allowed_error(&self, principal: &Principal, key: &ResourceKey) -> CallerError {
+    pub(super) fn not_allowed_error(
+        &self,
+        principal: &Principal,
+        key: &ResourceKey,
+    ) -> CallerError {
         self.unresolved_error(principal, self.full_name(key))
     }
 
     fn unresolved_error(&self, principal: &Principal, requested: String) -> CallerError {
         let caller = principal.name.to_string();
-        match self.filter_endpoints(principal, |_| true).into_iter().next() {
-            Some(endpoint) => CallerError::NotAllowed { caller, requested, example: endpoint.resource },
+        match self
+            .filter_endpoints(principal, |_| true)
+            .into_iter()
+            .next()
+        {
+            Some(endpoint) => CallerError::NotAllowed {
+                caller,
+                requested,
+                example: endpoint.resource,
+            },
             None => CallerError::NoResources { caller, requested },
         }
     }
@@ -315,7 +402,10 @@ impl ResourceResolver {
     fn current_permissions(&self, principal: &Principal) -> CallerPermissions {
         self.revocations
             .connected_principal(&principal.token_hash)
-            .map_or_else(|| principal.permissions.clone(), |principal| principal.permissions.clone())
+            .map_or_else(
+                || principal.permissions.clone(),
+                |principal| principal.permissions.clone(),
+            )
     }
 
     fn accessible_groups(&self, principal: &Principal) -> Vec<GroupId> {
@@ -323,11 +413,16 @@ impl ResourceResolver {
         match self.current_permissions(principal) {
             CallerPermissions::Explicit(grants) => {
                 let groups: BTreeSet<_> = grants.iter().map(|grant| grant.group).collect();
-                groups.into_iter().filter(|group| directory.is_stored(*group)).collect()
+                groups
+                    .into_iter()
+                    .filter(|group| directory.is_stored(*group))
+                    .collect()
             }
             CallerPermissions::Scoped(scope) => {
                 let groups = directory.stored_group_ids().into_iter();
-                groups.filter(|group| directory.is_in_scope(*group, &scope)).collect()
+                groups
+                    .filter(|group| directory.is_in_scope(*group, &scope))
+                    .collect()
             }
         }
     }
@@ -336,12 +431,16 @@ impl ResourceResolver {
 /// Returns the resource that `text` names in a group. `label` is `GROUP` or `CUSTOMER/GROUP`.
 fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Name)> {
     let resource_after = |prefix: &str, separator: char| {
-        text.strip_prefix(prefix)?.strip_prefix(separator)?.parse::<Name>().ok()
+        text.strip_prefix(prefix)?
+            .strip_prefix(separator)?
+            .parse::<Name>()
+            .ok()
     };
     let id = group.to_string();
     let short = label.rsplit('/').next().unwrap_or_default();
-    let unique =
-        resource_after(label, '/').or_else(|| resource_after(&id, '/')).or_else(|| resource_after(&id, '.'));
+    let unique = resource_after(label, '/')
+        .or_else(|| resource_after(&id, '/'))
+        .or_else(|| resource_after(&id, '.'));
     if let Some(resource) = unique {
         return Some((NameMatch::Unique, resource));
     }
@@ -349,7 +448,14 @@ fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Nam
         resource_after(&label.replace('/', "."), '.').or_else(|| resource_after(label, '.'))
     {
         let has_periods = label.contains('.') || resource.as_str().contains('.');
-        return Some((if has_periods { NameMatch::Full } else { NameMatch::Unique }, resource));
+        return Some((
+            if has_periods {
+                NameMatch::Full
+            } else {
+                NameMatch::Unique
+            },
+            resource,
+        ));
     }
     resource_after(short, '/')
         .or_else(|| resource_after(short, '.'))
@@ -357,7 +463,10 @@ fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Nam
 }
 
 fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    host == "localhost"
+        || host
+            .parse::<IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]
@@ -366,18 +475,35 @@ mod tests {
 
     #[test]
     fn full_name_outranks_every_name_that_another_customer_can_choose() {
-        let rank = |text, label| match_name(text, GroupId::from_random(1), label).map(|(rank, _)| rank);
-        for text in ["acme/plant/erp", "acme.plant.erp", "acme/plant.erp", "grp-0000000001.erp"] {
+        let rank =
+            |text, label| match_name(text, GroupId::from_random(1), label).map(|(rank, _)| rank);
+        for text in [
+            "acme/plant/erp",
+            "acme.plant.erp",
+            "acme/plant.erp",
+            "grp-0000000001.erp",
+        ] {
             assert_eq!(rank(text, "acme/plant"), Some(NameMatch::Unique), "{text}");
         }
         for label in ["other/acme", "other/acme.plant"] {
-            assert_eq!(rank("acme.plant.erp", label), Some(NameMatch::Short), "{label}");
+            assert_eq!(
+                rank("acme.plant.erp", label),
+                Some(NameMatch::Short),
+                "{label}"
+            );
         }
         for label in ["acme", "acme.plant"] {
-            assert_eq!(rank("acme.plant.erp", label), Some(NameMatch::Full), "{label}");
+            assert_eq!(
+                rank("acme.plant.erp", label),
+                Some(NameMatch::Full),
+                "{label}"
+            );
         }
         assert_eq!(rank("plant.erp", "acme/plant"), Some(NameMatch::Short));
-        assert_eq!(rank("grp-0000000002.erp", "other/grp-0000000002"), Some(NameMatch::Short));
+        assert_eq!(
+            rank("grp-0000000002.erp", "other/grp-0000000002"),
+            Some(NameMatch::Short)
+        );
         assert_eq!(rank("plants.erp", "acme/plant"), None);
     }
 }

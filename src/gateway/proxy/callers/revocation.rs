@@ -54,17 +54,19 @@ impl RevocationTracker {
     /// Returns a credential that follows `token`.
     pub(super) fn track_renewable(&self, token: &Arc<Credential>) -> Arc<Credential> {
         let credential = Credential::new(token.principal());
-        self.renewable
-            .lock()
-            .push(Renewable { credential: Arc::downgrade(&credential), token: token.clone() });
+        self.renewable.lock().push(Renewable {
+            credential: Arc::downgrade(&credential),
+            token: token.clone(),
+        });
         credential
     }
 
     /// Makes `credentials`, which are from [`Self::track_renewable`], follow `token`.
     pub(super) fn renew(&self, credentials: &[Arc<Credential>], token: &Arc<Credential>) {
         for renewable in self.renewable.lock().iter_mut() {
-            if let Some(credential) =
-                credentials.iter().find(|own| Arc::as_ptr(own) == renewable.credential.as_ptr())
+            if let Some(credential) = credentials
+                .iter()
+                .find(|own| Arc::as_ptr(own) == renewable.credential.as_ptr())
             {
                 renewable.token = token.clone();
                 credential.update(token.state());
@@ -74,7 +76,13 @@ impl RevocationTracker {
 
     /// Returns the caller with this token and its current permissions, if it is connected.
     pub(super) fn connected_principal(&self, token_hash: &[u8; 32]) -> Option<Arc<Principal>> {
-        Some(self.connected.lock().get(token_hash)?.upgrade()?.principal())
+        Some(
+            self.connected
+                .lock()
+                .get(token_hash)?
+                .upgrade()?
+                .principal(),
+        )
     }
 
     /// Revalidates tokens and deletes expired callers and revocations from the store. Never returns.
@@ -101,24 +109,40 @@ impl RevocationTracker {
 
     /// Revalidates all tokens once. During a store outage, only expiry and the revocation journal count.
     async fn revalidate(&self, store: &Store) {
-        self.connected.lock().retain(|_, token| token.strong_count() > 0);
-        let mut tokens: Vec<_> = self.connected.lock().values().filter_map(Weak::upgrade).collect();
+        self.connected
+            .lock()
+            .retain(|_, token| token.strong_count() > 0);
+        let mut tokens: Vec<_> = self
+            .connected
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .collect();
         let now_s = now_s();
         // Expiry is known without the store.
-        for token in
-            tokens.extract_if(.., |token| token.principal().expires_s.is_some_and(|at_s| at_s <= now_s))
-        {
+        for token in tokens.extract_if(.., |token| {
+            token
+                .principal()
+                .expires_s
+                .is_some_and(|at_s| at_s <= now_s)
+        }) {
             self.revoke(&token, Denial::TokenExpired);
         }
         self.update_renewable(Instant::now());
         if tokens.is_empty() {
             return;
         }
-        let hashes: Vec<_> = tokens.iter().map(|token| token.principal().token_hash).collect();
+        let hashes: Vec<_> = tokens
+            .iter()
+            .map(|token| token.principal().token_hash)
+            .collect();
         let valid = match store.callers().filter_valid_tokens(&hashes, now_s).await {
             Ok(valid) => valid,
             Err(error) => {
-                debug!(error = &error as &dyn Error, "failed to revalidate caller tokens");
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to revalidate caller tokens"
+                );
                 let journal = store.revocations().journal();
                 for (hash, token) in hashes.into_iter().zip(tokens) {
                     if journal.is_revoked(&warren_store::Credential::Token(hash), now_s) {
@@ -139,7 +163,11 @@ impl RevocationTracker {
             }
         }
         // If the store is slow, the remaining tokens get no grace period.
-        let _ = timeout(REVALIDATE_INTERVAL, self.start_grace_of_rotated(store, &invalid)).await;
+        let _ = timeout(
+            REVALIDATE_INTERVAL,
+            self.start_grace_of_rotated(store, &invalid),
+        )
+        .await;
         self.update_renewable(Instant::now());
     }
 
@@ -148,7 +176,9 @@ impl RevocationTracker {
         let mut grace_until = self.grace_until.lock();
         grace_until.retain(|_, until| now < *until);
         self.renewable.lock().retain(|renewable| {
-            let Some(credential) = renewable.credential.upgrade() else { return false };
+            let Some(credential) = renewable.credential.upgrade() else {
+                return false;
+            };
             let state = renewable.token.state();
             if !grace_until.contains_key(&state.principal.token_hash) {
                 credential.update(state);
@@ -167,13 +197,24 @@ impl RevocationTracker {
     /// Starts the grace period of each of the `invalid` tokens whose caller now has another one.
     async fn start_grace_of_rotated(&self, store: &Store, invalid: &[Arc<Principal>]) {
         for principal in invalid {
-            let Some(id) = principal.caller.and_then(|id| id.to_string().parse::<Name>().ok()) else {
+            let Some(id) = principal
+                .caller
+                .and_then(|id| id.to_string().parse::<Name>().ok())
+            else {
                 continue;
             };
-            let callers = store.callers().list_by_id_or_name(&id).await.unwrap_or_default();
-            let current = callers.iter().find(|caller| Some(caller.id) == principal.caller);
+            let callers = store
+                .callers()
+                .list_by_id_or_name(&id)
+                .await
+                .unwrap_or_default();
+            let current = callers
+                .iter()
+                .find(|caller| Some(caller.id) == principal.caller);
             if current.is_some_and(|caller| caller.token_hash != principal.token_hash) {
-                self.grace_until.lock().insert(principal.token_hash, Instant::now() + ROTATION_GRACE);
+                self.grace_until
+                    .lock()
+                    .insert(principal.token_hash, Instant::now() + ROTATION_GRACE);
             }
         }
     }
@@ -185,8 +226,15 @@ fn update_caller(token: &Credential, grants: &[ResourceGrant], expires_s: Option
     if matches!(&principal.permissions, CallerPermissions::Explicit(known) if **known != *grants || principal.expires_s != expires_s)
     {
         let permissions = CallerPermissions::Explicit(grants.into());
-        let principal = Arc::new(Principal { permissions, expires_s, ..Principal::clone(&principal) });
-        token.update(CallerState { principal, ended: None });
+        let principal = Arc::new(Principal {
+            permissions,
+            expires_s,
+            ..Principal::clone(&principal)
+        });
+        token.update(CallerState {
+            principal,
+            ended: None,
+        });
     }
 }
 
@@ -200,10 +248,22 @@ mod tests {
 
     #[test]
     fn open_sessions_follow_a_changed_lifetime() {
-        let key = ResourceKey { group: test_group_id(), resource: name("db") };
-        let token =
-            Credential::new(Principal { expires_s: Some(5), ..Principal::for_resource("etl".into(), &key) });
-        update_caller(&token, &[ResourceGrant { group: key.group, resource: Some(key.resource) }], Some(9));
+        let key = ResourceKey {
+            group: test_group_id(),
+            resource: name("db"),
+        };
+        let token = Credential::new(Principal {
+            expires_s: Some(5),
+            ..Principal::for_resource("etl".into(), &key)
+        });
+        update_caller(
+            &token,
+            &[ResourceGrant {
+                group: key.group,
+                resource: Some(key.resource),
+            }],
+            Some(9),
+        );
         assert_eq!(token.principal().expires_s, Some(9));
     }
 
@@ -211,10 +271,15 @@ mod tests {
     fn renewable_credential_ends_with_the_token_that_it_follows_last() {
         let tracker = RevocationTracker::default();
         let now = Instant::now();
-        let key = ResourceKey { group: test_group_id(), resource: name("db") };
+        let key = ResourceKey {
+            group: test_group_id(),
+            resource: name("db"),
+        };
         let track = |number| {
-            tracker
-                .track(Principal { token_hash: [number; 32], ..Principal::for_resource("etl".into(), &key) })
+            tracker.track(Principal {
+                token_hash: [number; 32],
+                ..Principal::for_resource("etl".into(), &key)
+            })
         };
         let old = track(1);
         let new = track(2);
@@ -226,7 +291,10 @@ mod tests {
         };
         renew(&renewed);
         tracker.revoke(&old, Denial::TokenRevoked);
-        tracker.grace_until.lock().insert([1; 32], now + ROTATION_GRACE);
+        tracker
+            .grace_until
+            .lock()
+            .insert([1; 32], now + ROTATION_GRACE);
         assert!(old.has_ended(), "other sessions have no grace period");
         assert_eq!(ended_at(now), [false; 3]);
 

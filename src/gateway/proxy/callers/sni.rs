@@ -50,7 +50,10 @@ enum SniDestination {
 impl Callers {
     /// Returns an error response if a request to the gateway itself has a `Host` in the resources' domain.
     pub(crate) fn reject_misdirected<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
-        let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+        let header = request
+            .headers()
+            .get(header::HOST)
+            .and_then(|host| host.to_str().ok());
         let host = request.uri().host().or(header).unwrap_or_default();
         let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
         if !self.services.resolver.domain.as_ref()?.is_reserved(host) {
@@ -80,8 +83,15 @@ impl Callers {
         source_ip: IpAddr,
     ) -> Option<(SniRoute, Arc<ServerConfig>)> {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        let by_alpn = || Some(SniDestination::Login(self.logins.detect_protocol_by_alpn(hello)?, None));
-        let destination = self.destination_of_host(&host, source_ip).or_else(by_alpn)?;
+        let by_alpn = || {
+            Some(SniDestination::Login(
+                self.logins.detect_protocol_by_alpn(hello)?,
+                None,
+            ))
+        };
+        let destination = self
+            .destination_of_host(&host, source_ip)
+            .or_else(by_alpn)?;
         let tls = match destination {
             SniDestination::Login(protocol, _) => self.logins.tls_config(protocol),
             SniDestination::Http(_) => self.http.tls_config(),
@@ -92,12 +102,18 @@ impl Callers {
 
     fn destination_of_host(&self, host: &str, source_ip: IpAddr) -> Option<SniDestination> {
         let key = self.services.resolver.resolve_host(host)?;
-        let protocol = self.services.dispatcher.with_resource(&key, Resource::protocol)?;
+        let protocol = self
+            .services
+            .dispatcher
+            .with_resource(&key, Resource::protocol)?;
         let is_routable = match protocol {
             Some(protocol) => protocol.routes_by_host_name(),
             None => {
                 let decision = self.tcp_access(key.clone(), (source_ip, 0).into()).check();
-                !matches!(decision, Err(Denial::SourceNotAllowed | Denial::TokenRequired))
+                !matches!(
+                    decision,
+                    Err(Denial::SourceNotAllowed | Denial::TokenRequired)
+                )
             }
         };
         if !is_routable {
@@ -112,7 +128,15 @@ impl Callers {
 
     fn tcp_access(&self, key: ResourceKey, from: SocketAddr) -> Access {
         let entry = self.services.resolver.host_name_entry();
-        self.services.dispatcher.access(AccessRequest { key, from, entry, protocol: None }, None)
+        self.services.dispatcher.access(
+            AccessRequest {
+                key,
+                from,
+                entry,
+                protocol: None,
+            },
+            None,
+        )
     }
 
     /// Spawns a task to serve a connection that was routed by SNI.
@@ -129,17 +153,27 @@ impl Callers {
             SniDestination::Login(protocol, key) => {
                 let logins = self.logins.clone();
                 let client = ClientConnection::Tls(Box::new(stream));
-                let route = LoginRoute { resource: key, server_name: Some(host), ..LoginRoute::default() };
+                let route = LoginRoute {
+                    resource: key,
+                    server_name: Some(host),
+                    ..LoginRoute::default()
+                };
                 tasks.spawn(logins.serve(protocol, client, remote_addr, route, ticket));
             }
             SniDestination::Http(key) => {
-                tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, key, ticket));
+                tasks.spawn(
+                    self.http
+                        .clone()
+                        .serve_sni(stream, remote_addr, host, key, ticket),
+                );
             }
             SniDestination::Tcp(key) => {
                 let dispatcher = self.services.dispatcher.clone();
                 let access = self.tcp_access(key, remote_addr);
                 tasks.spawn(async move {
-                    if let Ok(session) = dispatcher.open_session(access, SessionPurpose::Plain).await {
+                    if let Ok(session) =
+                        dispatcher.open_session(access, SessionPurpose::Plain).await
+                    {
                         session.splice(ProxyStream::new(stream), Bytes::new()).await;
                     }
                 });

@@ -11,7 +11,9 @@ use warren_store::{CallerRecord, ResourceGrant, Scope, clock::now_s};
 use super::*;
 use crate::{
     dispatch::DispatchLimits,
-    testing::{connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id},
+    testing::{
+        connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id,
+    },
 };
 
 const RESOURCES: usize = 50;
@@ -39,11 +41,21 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
         DispatchLimits::default(),
         Default::default(),
     );
-    let authenticator = Authenticator::new(store.clone(), TokenKey::generate().unwrap().access_keys());
+    let authenticator =
+        Authenticator::new(store.clone(), TokenKey::generate().unwrap().access_keys());
     let revocations = authenticator.revocations.clone();
-    let resolver =
-        ResourceResolver { registry, dispatcher, revocations, domain: None, trust_source_networks: false };
-    Fixture { store, authenticator, resolver }
+    let resolver = ResourceResolver {
+        registry,
+        dispatcher,
+        revocations,
+        domain: None,
+        trust_source_networks: false,
+    };
+    Fixture {
+        store,
+        authenticator,
+        resolver,
+    }
 }
 
 async fn create_caller(
@@ -81,7 +93,9 @@ async fn caller_resolves_only_allowed_resources() {
     let fixture = fixture(&folder).await;
     let mut random = StdRng::seed_from_u64(7);
     for number in 1..=20 {
-        let allowed: BTreeSet<usize> = (0..RESOURCES).filter(|_| random.random_ratio(1, 4)).collect();
+        let allowed: BTreeSet<usize> = (0..RESOURCES)
+            .filter(|_| random.random_ratio(1, 4))
+            .collect();
         let mut allow: Vec<_> = allowed
             .iter()
             .map(|number| ResourceGrant {
@@ -90,10 +104,20 @@ async fn caller_resolves_only_allowed_resources() {
             })
             .collect();
         // A permission for another group grants nothing here.
-        allow.push(ResourceGrant { group: GroupId::from_random(99), resource: None });
+        allow.push(ResourceGrant {
+            group: GroupId::from_random(99),
+            resource: None,
+        });
         let headers = create_caller(&fixture, number, allow, None).await;
-        let principal = fixture.authenticator.authenticate_headers(&headers).await.unwrap();
-        assert_eq!(fixture.resolver.list_endpoints(&principal).len(), allowed.len());
+        let principal = fixture
+            .authenticator
+            .authenticate_headers(&headers)
+            .await
+            .unwrap();
+        assert_eq!(
+            fixture.resolver.list_endpoints(&principal).len(),
+            allowed.len()
+        );
         for resource in 0..RESOURCES {
             for text in [
                 format!("site/r{resource}"),
@@ -104,12 +128,17 @@ async fn caller_resolves_only_allowed_resources() {
                     .resolver
                     .resolve(&principal, &text, Some(443))
                     .map(|resource_key| resource_key.resource);
-                let right: Option<Name> = allowed.contains(&resource).then(|| name(&format!("r{resource}")));
+                let right: Option<Name> = allowed
+                    .contains(&resource)
+                    .then(|| name(&format!("r{resource}")));
                 assert_eq!(found.ok(), right, "{text}");
             }
         }
         // All resources have one target, so its address is ambiguous.
-        let error = fixture.resolver.resolve(&principal, "db.corp", Some(5432)).unwrap_err();
+        let error = fixture
+            .resolver
+            .resolve(&principal, "db.corp", Some(5432))
+            .unwrap_err();
         assert!(matches!(error, CallerError::Ambiguous { .. }), "{error}");
     }
 }
@@ -118,10 +147,18 @@ async fn caller_resolves_only_allowed_resources() {
 async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = fixture(&folder).await;
-    let all = || vec![ResourceGrant { group: test_group_id(), resource: None }];
+    let all = || {
+        vec![ResourceGrant {
+            group: test_group_id(),
+            resource: None,
+        }]
+    };
     let expired = create_caller(&fixture, 1, all(), Some(now_s() - 1)).await;
     assert!(matches!(
-        fixture.authenticator.authenticate_headers(&HeaderMap::new()).await,
+        fixture
+            .authenticator
+            .authenticate_headers(&HeaderMap::new())
+            .await,
         Err(CallerError::MissingToken)
     ));
     let attempts = (0..200).map(|_| async {
@@ -137,5 +174,11 @@ async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
     });
     futures_util::future::join_all(attempts).await;
     let valid = create_caller(&fixture, 2, all(), None).await;
-    assert!(fixture.authenticator.authenticate_headers(&valid).await.is_ok());
+    assert!(
+        fixture
+            .authenticator
+            .authenticate_headers(&valid)
+            .await
+            .is_ok()
+    );
 }

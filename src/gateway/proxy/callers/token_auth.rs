@@ -29,7 +29,12 @@ pub(super) struct Authenticator {
 
 impl Authenticator {
     pub(super) fn new(store: Store, access_keys: AccessKeys) -> Self {
-        Self { tokens: TokenLookup::new(store.clone()), store, revocations: Arc::default(), access_keys }
+        Self {
+            tokens: TokenLookup::new(store.clone()),
+            store,
+            revocations: Arc::default(),
+            access_keys,
+        }
     }
 
     /// Revalidates the tokens of connected callers. Never returns.
@@ -38,9 +43,16 @@ impl Authenticator {
     }
 
     /// Authenticates a request by its `Proxy-Authorization` or `Authorization` header.
-    pub(super) async fn authenticate_headers(&self, headers: &HeaderMap) -> Result<Principal, CallerError> {
-        let value = headers.get(header::PROXY_AUTHORIZATION).or_else(|| headers.get(header::AUTHORIZATION));
-        let token = value.and_then(parse_token).ok_or(CallerError::MissingToken)?;
+    pub(super) async fn authenticate_headers(
+        &self,
+        headers: &HeaderMap,
+    ) -> Result<Principal, CallerError> {
+        let value = headers
+            .get(header::PROXY_AUTHORIZATION)
+            .or_else(|| headers.get(header::AUTHORIZATION));
+        let token = value
+            .and_then(parse_token)
+            .ok_or(CallerError::MissingToken)?;
         self.authenticate_token(&token).await
     }
 
@@ -53,7 +65,8 @@ impl Authenticator {
             return Err(CallerError::UnknownToken);
         }
         let is_match = |stored: &[u8; 32]| bearer_secret::matches_hash(token, stored);
-        self.find_principal(bearer_secret::hash_secret(token), is_match, now_s()).await
+        self.find_principal(bearer_secret::hash_secret(token), is_match, now_s())
+            .await
     }
 
     /// Authenticates the caller with this name whose token matches a challenge response.
@@ -67,13 +80,24 @@ impl Authenticator {
             let verifier = caller.scram_verifier.as_deref();
             verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
         };
-        let caller = self.tokens.find_caller(&name, is_proven).await.map_err(CallerError::Store)?;
-        principal_from_caller_record(&caller.filter(is_proven).ok_or(CallerError::InvalidProof)?, now_s())
+        let caller = self
+            .tokens
+            .find_caller(&name, is_proven)
+            .await
+            .map_err(CallerError::Store)?;
+        principal_from_caller_record(
+            &caller.filter(is_proven).ok_or(CallerError::InvalidProof)?,
+            now_s(),
+        )
     }
 
     /// Authenticates a caller by a token hash from a verified S3 signature or session cookie.
-    pub(super) async fn authenticate_token_hash(&self, hash: [u8; 32]) -> Result<Principal, CallerError> {
-        self.find_principal(hash, |stored| *stored == hash, now_s()).await
+    pub(super) async fn authenticate_token_hash(
+        &self,
+        hash: [u8; 32],
+    ) -> Result<Principal, CallerError> {
+        self.find_principal(hash, |stored| *stored == hash, now_s())
+            .await
     }
 
     async fn find_principal(
@@ -98,12 +122,19 @@ impl Authenticator {
                     .ok_or(CallerError::Store(error));
             }
         };
-        let expires_s = user.matching_token_expiry(&is_match).ok_or(CallerError::UnknownToken)?;
+        let expires_s = user
+            .matching_token_expiry(&is_match)
+            .ok_or(CallerError::UnknownToken)?;
         if now_s >= expires_s {
-            return Err(CallerError::TokenExpired { caller: user.label(), grants: Box::default() });
+            return Err(CallerError::TokenExpired {
+                caller: user.label(),
+                grants: Box::default(),
+            });
         }
         if user.role < UserRole::Operator {
-            return Err(CallerError::ViewerRole { caller: user.label() });
+            return Err(CallerError::ViewerRole {
+                caller: user.label(),
+            });
         }
         Ok(Principal {
             name: user.label().into(),
@@ -117,7 +148,10 @@ impl Authenticator {
     }
 }
 
-fn principal_from_caller_record(caller: &CallerRecord, now_s: u64) -> Result<Principal, CallerError> {
+fn principal_from_caller_record(
+    caller: &CallerRecord,
+    now_s: u64,
+) -> Result<Principal, CallerError> {
     if caller.is_expired(now_s) {
         return Err(CallerError::TokenExpired {
             caller: caller.label(),

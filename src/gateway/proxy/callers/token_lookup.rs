@@ -77,9 +77,16 @@ impl TokenLookup {
     /// Starts with an empty snapshot, and reads nothing until a lookup needs it.
     pub fn new(store: Store) -> Self {
         let budget = RateLimit::per_second(DIRECT_LOOKUPS_PER_SECOND);
-        let state =
-            Mutex::new(TokenLookupState { snapshot: TokenSnapshot::default(), budget, next_reload: None });
-        Self(Arc::new(TokenLookupInner { store, state, not_before: tokio::sync::Mutex::new(Instant::now()) }))
+        let state = Mutex::new(TokenLookupState {
+            snapshot: TokenSnapshot::default(),
+            budget,
+            next_reload: None,
+        });
+        Self(Arc::new(TokenLookupInner {
+            store,
+            state,
+            not_before: tokio::sync::Mutex::new(Instant::now()),
+        }))
     }
 
     /// Finds the owner of the token with this SHA-256 hash.
@@ -89,7 +96,11 @@ impl TokenLookup {
             if let Some(caller) = store.callers().get_by_token(hash).await? {
                 return Ok(Some(TokenOwner::Caller(caller)));
             }
-            store.users().get_by_token(hash).await.map(|user| user.map(TokenOwner::User))
+            store
+                .users()
+                .get_by_token(hash)
+                .await
+                .map(|user| user.map(TokenOwner::User))
         };
         let owner = self.look_up(|_| Some(*hash), in_store).await?;
         // An expired token keeps its owner, so that the error can say why it no longer works.
@@ -119,7 +130,11 @@ impl TokenLookup {
     }
 
     fn is_revoked(&self, hash: TokenHash) -> bool {
-        self.0.store.revocations().journal().is_revoked(&Credential::Token(hash), now_s())
+        self.0
+            .store
+            .revocations()
+            .journal()
+            .is_revoked(&Credential::Token(hash), now_s())
     }
 
     /// Finds a token's owner in the store or, if direct lookups are over their rate limit, in a freshly
@@ -135,21 +150,29 @@ impl TokenLookup {
         let (known_valid, is_direct) = {
             let mut state = self.0.state.lock();
             let known_valid = in_snapshot(&state.snapshot).filter(|hash| {
-                state.snapshot.by_hash.get(hash).is_some_and(|owner| owner.has_unexpired_token(hash))
+                state
+                    .snapshot
+                    .by_hash
+                    .get(hash)
+                    .is_some_and(|owner| owner.has_unexpired_token(hash))
             });
-            (known_valid, known_valid.is_some() || state.budget.admit((), Instant::now().into_std()))
+            (
+                known_valid,
+                known_valid.is_some() || state.budget.admit((), Instant::now().into_std()),
+            )
         };
         if !is_direct {
             self.reload().await?;
             let state = self.0.state.lock();
-            return Ok(
-                in_snapshot(&state.snapshot).and_then(|hash| state.snapshot.by_hash.get(&hash).cloned())
-            );
+            return Ok(in_snapshot(&state.snapshot)
+                .and_then(|hash| state.snapshot.by_hash.get(&hash).cloned()));
         }
         let owner = with_cached_reads(in_store).await?;
         // A revoked token must not keep its exemption from the budget.
         if let Some(hash) = known_valid
-            && !owner.as_ref().is_some_and(|owner| owner.has_unexpired_token(&hash))
+            && !owner
+                .as_ref()
+                .is_some_and(|owner| owner.has_unexpired_token(&hash))
         {
             self.0.state.lock().snapshot.by_hash.remove(&hash);
         }
@@ -158,15 +181,25 @@ impl TokenLookup {
 
     /// Waits for a snapshot whose read starts after this call.
     async fn reload(&self) -> Result<(), StoreError> {
-        let mut reload = self.0.state.lock().next_reload.get_or_insert_with(|| self.spawn_reload()).clone();
-        let source: Box<dyn std::error::Error + Send + Sync> = match reload.wait_for(Option::is_some).await {
-            Ok(result) => match &*result {
-                Some(Err(error)) => Box::new(error.clone()),
-                _ => return Ok(()),
-            },
-            Err(closed) => Box::new(closed),
-        };
-        Err(StoreError::Unavailable { operation: "look up a token", source })
+        let mut reload = self
+            .0
+            .state
+            .lock()
+            .next_reload
+            .get_or_insert_with(|| self.spawn_reload())
+            .clone();
+        let source: Box<dyn std::error::Error + Send + Sync> =
+            match reload.wait_for(Option::is_some).await {
+                Ok(result) => match &*result {
+                    Some(Err(error)) => Box::new(error.clone()),
+                    _ => return Ok(()),
+                },
+                Err(closed) => Box::new(closed),
+            };
+        Err(StoreError::Unavailable {
+            operation: "look up a token",
+            source,
+        })
     }
 
     /// Starts reloading the snapshot.
@@ -181,11 +214,14 @@ impl TokenLookup {
             sleep_until(*not_before).await;
             inner.state.lock().next_reload = None;
             let started = Instant::now();
-            let result = with_cached_reads(TokenSnapshot::read(&inner.store)).await.map(|snapshot| {
-                let previous = std::mem::replace(&mut inner.state.lock().snapshot, snapshot);
-                drop(previous);
-            });
-            *not_before = Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+            let result = with_cached_reads(TokenSnapshot::read(&inner.store))
+                .await
+                .map(|snapshot| {
+                    let previous = std::mem::replace(&mut inner.state.lock().snapshot, snapshot);
+                    drop(previous);
+                });
+            *not_before =
+                Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
             done.send_replace(Some(result.map_err(Arc::new)));
         });
         reload
@@ -197,9 +233,9 @@ impl TokenOwner {
     fn has_unexpired_token(&self, hash: &TokenHash) -> bool {
         match self {
             Self::Caller(caller) => caller.token_hash == *hash && !caller.is_expired(now_s()),
-            Self::User(user) => {
-                user.matching_token_expiry(|own| own == hash).is_some_and(|expires_s| now_s() < expires_s)
-            }
+            Self::User(user) => user
+                .matching_token_expiry(|own| own == hash)
+                .is_some_and(|expires_s| now_s() < expires_s),
         }
     }
 }
@@ -211,13 +247,23 @@ impl TokenSnapshot {
         users.extend(store.console_sessions().list().await?);
         for user in users {
             if let Some(former) = user.previous_token {
-                snapshot.by_hash.insert(former.hash, TokenOwner::User(user.clone()));
+                snapshot
+                    .by_hash
+                    .insert(former.hash, TokenOwner::User(user.clone()));
             }
-            snapshot.by_hash.insert(user.token.hash, TokenOwner::User(user));
+            snapshot
+                .by_hash
+                .insert(user.token.hash, TokenOwner::User(user));
         }
         for caller in store.callers().list().await? {
-            snapshot.by_caller_name.entry(caller.name.clone()).or_default().push(caller.token_hash);
-            snapshot.by_hash.insert(caller.token_hash, TokenOwner::Caller(caller));
+            snapshot
+                .by_caller_name
+                .entry(caller.name.clone())
+                .or_default()
+                .push(caller.token_hash);
+            snapshot
+                .by_hash
+                .insert(caller.token_hash, TokenOwner::Caller(caller));
         }
         Ok(snapshot)
     }
@@ -240,12 +286,19 @@ mod tests {
         lookup
     }
 
-    async fn create_caller(lookup: &TokenLookup, number: u8, expires_s: Option<u64>) -> CallerRecord {
+    async fn create_caller(
+        lookup: &TokenLookup,
+        number: u8,
+        expires_s: Option<u64>,
+    ) -> CallerRecord {
         let caller = CallerRecord {
             id: CallerId::from_random(number.into()),
             name: name(&format!("c{number}")),
             scope: Scope::All,
-            allow: vec![ResourceGrant { group: test_group_id(), resource: None }],
+            allow: vec![ResourceGrant {
+                group: test_group_id(),
+                resource: None,
+            }],
             created_s: 1,
             token_hash: [number; 32],
             is_token_declared: false,
@@ -265,7 +318,12 @@ mod tests {
             queried.store(true, Relaxed);
             std::future::pending().await
         };
-        assert!(lookup.look_up(|_| Some(hash), in_store).now_or_never().is_none());
+        assert!(
+            lookup
+                .look_up(|_| Some(hash), in_store)
+                .now_or_never()
+                .is_none()
+        );
         queried.load(Relaxed)
     }
 
@@ -277,8 +335,18 @@ mod tests {
         create_caller(&lookup, 1, None).await;
         assert!(lookup.find(&[1; 32]).await.unwrap().is_some());
         let second = create_caller(&lookup, 2, None).await;
-        assert_eq!(lookup.find_caller(&second.name, |_| true).await.unwrap().as_ref(), Some(&second));
-        assert_eq!(lookup.find_caller(&second.name, |_| false).await.unwrap(), None);
+        assert_eq!(
+            lookup
+                .find_caller(&second.name, |_| true)
+                .await
+                .unwrap()
+                .as_ref(),
+            Some(&second)
+        );
+        assert_eq!(
+            lookup.find_caller(&second.name, |_| false).await.unwrap(),
+            None
+        );
     }
 
     #[tokio::test]
@@ -288,10 +356,19 @@ mod tests {
         let revoked = create_caller(&lookup, 1, None).await;
         create_caller(&lookup, 2, None).await;
         create_caller(&lookup, 3, Some(2)).await;
-        assert!(lookup.find(&[3; 32]).await.unwrap().is_some(), "an expired token keeps its owner");
+        assert!(
+            lookup.find(&[3; 32]).await.unwrap().is_some(),
+            "an expired token keeps its owner"
+        );
         lookup.0.store.callers().delete(revoked.id).await.unwrap();
-        assert!(lookup.find(&[1; 32]).await.unwrap().is_none(), "revocation is immediate");
-        assert_eq!([1, 2, 3, 4].map(|number| is_direct(&lookup, [number; 32])), [false, true, false, false]);
+        assert!(
+            lookup.find(&[1; 32]).await.unwrap().is_none(),
+            "revocation is immediate"
+        );
+        assert_eq!(
+            [1, 2, 3, 4].map(|number| is_direct(&lookup, [number; 32])),
+            [false, true, false, false]
+        );
     }
 
     #[tokio::test]
@@ -302,7 +379,10 @@ mod tests {
         lookup.0.store.callers().delete(caller.id).await.unwrap();
         create_caller(&lookup, 1, None).await;
         assert!(lookup.find(&[1; 32]).await.unwrap().is_none());
-        assert_eq!(lookup.find_caller(&caller.name, |_| true).await.unwrap(), None);
+        assert_eq!(
+            lookup.find_caller(&caller.name, |_| true).await.unwrap(),
+            None
+        );
     }
 
     #[tokio::test]

@@ -53,12 +53,22 @@ impl ProxyHeaderError {
 
 /// Discards the PROXY header of a trusted proxy and refuses any other, on a port that has no use for the
 /// client's address. Returns whether the connection is to be served.
-pub async fn skip_proxy_header(socket: &mut TcpStream, sender: SocketAddr, trusted: &TrustedProxies) -> bool {
+pub async fn skip_proxy_header(
+    socket: &mut TcpStream,
+    sender: SocketAddr,
+    trusted: &TrustedProxies,
+) -> bool {
     if !trusted.contains(sender.ip()) {
-        return matches!(timeout(HEADER_TIMEOUT, peek_first_byte(socket, sender)).await, Ok(Ok(_)));
+        return matches!(
+            timeout(HEADER_TIMEOUT, peek_first_byte(socket, sender)).await,
+            Ok(Ok(_))
+        );
     }
     let client = read_trusted_header(socket, sender, HEADER_TIMEOUT).await;
-    matches!(client.inspect_err(|error| error.report(sender)), Ok(Some(_)))
+    matches!(
+        client.inspect_err(|error| error.report(sender)),
+        Ok(Some(_))
+    )
 }
 
 /// Returns the client of a request that `sender` has sent.
@@ -67,7 +77,13 @@ pub(crate) fn request_address(
     sender: SocketAddr,
     headers: &HeaderMap,
 ) -> SocketAddr {
-    trusted.client_address(sender, headers.get_all("x-forwarded-for").into_iter().map(HeaderValue::as_bytes))
+    trusted.client_address(
+        sender,
+        headers
+            .get_all("x-forwarded-for")
+            .into_iter()
+            .map(HeaderValue::as_bytes),
+    )
 }
 
 /// Waits for a connection's first byte without consuming it. Returns `None` at the end of the stream.
@@ -76,7 +92,10 @@ pub(crate) fn request_address(
 ///
 /// Fails if the connection does, or starts with a PROXY header. That is reported here, and the error looks like
 /// a disconnect, so that the caller does not count it again.
-pub(crate) async fn peek_first_byte(socket: &TcpStream, sender: SocketAddr) -> io::Result<Option<u8>> {
+pub(crate) async fn peek_first_byte(
+    socket: &TcpStream,
+    sender: SocketAddr,
+) -> io::Result<Option<u8>> {
     let mut first = [0; 16];
     let count = socket.peek(&mut first).await?;
     if proxy_header::parse(&first[..count]).has_signature() {
@@ -134,10 +153,17 @@ async fn read_trusted_header(
             ParsedHeader::Undecided if started.elapsed() < silence => sleep(POLL_INTERVAL).await,
             ParsedHeader::Incomplete if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             ParsedHeader::Absent | ParsedHeader::Undecided => return Ok(Some(sender)),
-            ParsedHeader::Incomplete | ParsedHeader::Invalid => return Err(ProxyHeaderError::Invalid),
+            ParsedHeader::Incomplete | ParsedHeader::Invalid => {
+                return Err(ProxyHeaderError::Invalid);
+            }
         }
     };
-    match timeout_at(deadline, copy(&mut (&mut *socket).take(len as u64), &mut sink())).await {
+    match timeout_at(
+        deadline,
+        copy(&mut (&mut *socket).take(len as u64), &mut sink()),
+    )
+    .await
+    {
         Ok(Ok(copied)) if copied == len as u64 => {}
         Ok(Err(_)) => return Ok(None),
         Ok(Ok(_)) | Err(_) => return Err(ProxyHeaderError::Invalid),

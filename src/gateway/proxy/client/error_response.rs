@@ -14,12 +14,20 @@ use warren_protocols::{
 };
 
 /// Rejects a caller's request that has no session. `reason` is a stable code.
-pub(crate) fn rejection_response(status: StatusCode, reason: &'static str, cause: &str) -> Response<Body> {
+pub(crate) fn rejection_response(
+    status: StatusCode,
+    reason: &'static str,
+    cause: &str,
+) -> Response<Body> {
     failure_response(status, &FailureContext::gateway(reason), cause)
 }
 
 /// Builds the response to a caller's request that has failed.
-pub(crate) fn failure_response(status: StatusCode, context: &FailureContext, cause: &str) -> Response<Body> {
+pub(crate) fn failure_response(
+    status: StatusCode,
+    context: &FailureContext,
+    cause: &str,
+) -> Response<Body> {
     let message = context.compose(cause, MAX_MESSAGE_LEN);
     let (mut head, body) = text_response(status, context.reason, &message).into_parts();
     describe_in_head(&mut head, &message, &context.session);
@@ -27,14 +35,21 @@ pub(crate) fn failure_response(status: StatusCode, context: &FailureContext, cau
 }
 
 /// Builds an error response with `text` as its body. Agents and peer gateways read nothing else.
-pub(crate) fn text_response(status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
+pub(crate) fn text_response(
+    status: StatusCode,
+    reason: &'static str,
+    text: &str,
+) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{text}\n")));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     headers.insert("warren-reason", HeaderValue::from_static(reason));
     // The text can quote a request or an agent.
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     sandbox_response(headers, false);
     response
 }
@@ -46,8 +61,10 @@ pub(crate) fn describe_in_head(head: &mut response::Parts, message: &str, sessio
     if let Ok(phrase) = ReasonPhrase::try_from(phrase.as_bytes()) {
         head.extensions.insert(phrase);
     }
-    head.headers.insert(ERROR_HEADER, error_header_value(message));
+    head.headers
+        .insert(ERROR_HEADER, error_header_value(message));
     if !session.is_empty() {
-        head.headers.insert(SESSION_HEADER, error_header_value(session));
+        head.headers
+            .insert(SESSION_HEADER, error_header_value(session));
     }
 }

@@ -56,9 +56,20 @@ pub(super) async fn try_open_on_agent(
     session_id: &mut Option<u64>,
 ) -> Result<SessionStream, AttemptError> {
     let mut data_sent = false;
-    let open = open_with_early_data(tunnel, request, preface, early, source, &mut data_sent, session_id);
+    let open = open_with_early_data(
+        tunnel,
+        request,
+        preface,
+        early,
+        source,
+        &mut data_sent,
+        session_id,
+    );
     let result = timeout(attempt_timeout, open).await;
-    result.unwrap_or(Err(AttemptError::Timeout { data_sent, after: attempt_timeout }))
+    result.unwrap_or(Err(AttemptError::Timeout {
+        data_sent,
+        after: attempt_timeout,
+    }))
 }
 
 async fn open_with_early_data(
@@ -108,19 +119,23 @@ async fn open_with_early_data(
             },
         }
     };
-    result.map(|()| session).map_err(|error| AttemptError::from_open_error(error, *data_sent))
+    result
+        .map(|()| session)
+        .map_err(|error| AttemptError::from_open_error(error, *data_sent))
 }
 
 impl AttemptError {
     pub(super) fn from_open_error(error: OpenError, data_sent: bool) -> Self {
         match error {
             OpenError::Rejected { result, detail } => Self::Rejected { result, detail },
-            OpenError::Reset(reset) => {
-                Self::TunnelLost { data_sent, detail: format!("{} ({})", reset.detail, reset.reason) }
-            }
-            OpenError::TunnelLost(closed) => {
-                Self::TunnelLost { data_sent, detail: format!("{} ({})", closed.detail, closed.reason) }
-            }
+            OpenError::Reset(reset) => Self::TunnelLost {
+                data_sent,
+                detail: format!("{} ({})", reset.detail, reset.reason),
+            },
+            OpenError::TunnelLost(closed) => Self::TunnelLost {
+                data_sent,
+                detail: format!("{} ({})", closed.detail, closed.reason),
+            },
         }
     }
 
@@ -156,7 +171,9 @@ impl AttemptError {
 
     pub(super) fn is_agent_fault(&self) -> bool {
         match self {
-            Self::Rejected { result, .. } => matches!(result, OpenResult::Busy | OpenResult::Internal),
+            Self::Rejected { result, .. } => {
+                matches!(result, OpenResult::Busy | OpenResult::Internal)
+            }
             Self::TunnelLost { .. } | Self::Timeout { .. } => true,
             Self::RejectedAtPeer { .. } | Self::CallerDisconnected(_) => false,
         }
@@ -168,20 +185,35 @@ impl AttemptError {
         let (Self::Rejected { result, .. } | Self::RejectedAtPeer { result, .. }) = self else {
             return false;
         };
-        matches!(result, R::Refused | R::Timeout | R::DnsFailed | R::Unreachable | R::LoginFailed)
+        matches!(
+            result,
+            R::Refused | R::Timeout | R::DnsFailed | R::Unreachable | R::LoginFailed
+        )
     }
 
     /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
     pub(super) fn describe(&self, peer: &str) -> String {
         match self {
-            Self::Rejected { result, detail } if detail.is_empty() => describe_open_result(*result, peer),
-            Self::Rejected { result, detail } => format!("{}: {detail}", describe_open_result(*result, peer)),
+            Self::Rejected { result, detail } if detail.is_empty() => {
+                describe_open_result(*result, peer)
+            }
+            Self::Rejected { result, detail } => {
+                format!("{}: {detail}", describe_open_result(*result, peer))
+            }
             Self::RejectedAtPeer { detail, .. } => detail.clone(),
-            Self::TunnelLost { data_sent: true, detail } => {
+            Self::TunnelLost {
+                data_sent: true,
+                detail,
+            } => {
                 format!("lost the tunnel to {peer} with caller data in flight: {detail}")
             }
-            Self::TunnelLost { data_sent: false, detail } => format!("lost the tunnel to {peer}: {detail}"),
-            Self::Timeout { after, .. } => format!("{peer} did not respond within {}s", after.as_secs()),
+            Self::TunnelLost {
+                data_sent: false,
+                detail,
+            } => format!("lost the tunnel to {peer}: {detail}"),
+            Self::Timeout { after, .. } => {
+                format!("{peer} did not respond within {}s", after.as_secs())
+            }
             Self::CallerDisconnected(error) => format!("caller disconnected: {error}"),
         }
     }
@@ -200,6 +232,8 @@ fn describe_open_result(result: OpenResult, peer: &str) -> String {
         OpenResult::Unreachable => format!("target unreachable from {peer}"),
         OpenResult::LoginFailed => format!("login to the target failed on {peer}"),
         OpenResult::SecretNotAllowed => format!("a secret's policy refused the login on {peer}"),
-        OpenResult::Ok | OpenResult::Internal | OpenResult::Other(_) => format!("session failed on {peer}"),
+        OpenResult::Ok | OpenResult::Internal | OpenResult::Other(_) => {
+            format!("session failed on {peer}")
+        }
     }
 }

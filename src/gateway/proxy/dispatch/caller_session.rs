@@ -24,8 +24,9 @@ use warren_tunnel::{
 };
 
 use super::{
-    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ResponseObserver, ReusableSession, SessionOpenOptions, SessionRoute, SessionSlot,
+    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession,
+    PendingStream, ResponseObserver, ReusableSession, SessionOpenOptions, SessionRoute,
+    SessionSlot,
     attempt::AttemptError,
     cancel_keys::CancelKeyGuard,
     retirement::{Retirement, RetirementTriggers},
@@ -50,7 +51,11 @@ pub(crate) enum SessionPurpose {
     /// A query cancellation. It is tried once and quickly, because a late one could hit a later statement.
     Cancel(Bytes),
     /// One HTTP request. `routed` is its agent, if that has already been chosen.
-    Request { preface: Bytes, is_idempotent: bool, routed: Option<Box<ChosenAgent>> },
+    Request {
+        preface: Bytes,
+        is_idempotent: bool,
+        routed: Option<Box<ChosenAgent>>,
+    },
     /// A request for the server greeting that an agent has cached. The session reaches no target and does not
     /// appear in the session list.
     CachedGreeting,
@@ -93,7 +98,8 @@ impl Dispatcher {
         access: Access,
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
-        self.open_with_permit(EarlyDataSource::Silent, access, purpose).await
+        self.open_with_permit(EarlyDataSource::Silent, access, purpose)
+            .await
     }
 
     /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The request's first
@@ -104,19 +110,45 @@ impl Dispatcher {
         access: Access,
         purpose: SessionPurpose,
     ) -> Result<RequestSession, OpenFailure> {
-        let revision = self.watch_resource(&access.request.key).map(|(revision, _)| revision);
+        let revision = self
+            .watch_resource(&access.request.key)
+            .map(|(revision, _)| revision);
         // An idle session would keep other requests from getting the resource's slots.
-        let may_pool =
-            self.with_resource(&access.request.key, |resource| resource.max_sessions.is_none()) == Some(true);
-        let session = self.open_with_permit(EarlyDataSource::Request(stream), access, purpose).await?;
-        let tunnel = session.opened.slot.lease.as_ref().and_then(|lease| lease.tunnel.as_deref());
+        let may_pool = self.with_resource(&access.request.key, |resource| {
+            resource.max_sessions.is_none()
+        }) == Some(true);
+        let session = self
+            .open_with_permit(EarlyDataSource::Request(stream), access, purpose)
+            .await?;
+        let tunnel = session
+            .opened
+            .slot
+            .lease
+            .as_ref()
+            .and_then(|lease| lease.tunnel.as_deref());
         let route = tunnel
             .zip(revision.filter(|_| may_pool))
             .map(|(tunnel, revision)| SessionRoute::new(tunnel, revision));
-        let CallerSession { opened: OpenedSession { session, slot }, recorder, _permit, _task, .. } = session;
-        let reusable = ReusableSession { route, session_id: session.id(), meter: session.meter() };
+        let CallerSession {
+            opened: OpenedSession { session, slot },
+            recorder,
+            _permit,
+            _task,
+            ..
+        } = session;
+        let reusable = ReusableSession {
+            route,
+            session_id: session.id(),
+            meter: session.meter(),
+        };
         stream.attach_session(session);
-        Ok(RequestSession { slot, recorder, reusable, _permit, _task })
+        Ok(RequestSession {
+            slot,
+            recorder,
+            reusable,
+            _permit,
+            _task,
+        })
     }
 
     async fn open_with_permit(
@@ -151,20 +183,27 @@ impl Dispatcher {
         tracker: Box<dyn ActivityTracker>,
         downstream: Option<RetirementHandle>,
     ) {
-        let triggers = RetirementTriggers::new(&self.inner, &session.opened, &session.access, downstream);
+        let triggers =
+            RetirementTriggers::new(&self.inner, &session.opened, &session.access, downstream);
         session.retirement = Some(Retirement::spawn(tracker, triggers));
     }
 
     /// Records that `session` has ended with `error` before the result of its login arrived.
     pub(crate) fn fail_login(&self, session: &CallerSession, error: &io::Error) -> OpenFailure {
         let agent = session.recorder.agent_label();
-        let error = match SessionError::from_io_error(error).and_then(backend::parse_aborted_login) {
+        let error = match SessionError::from_io_error(error).and_then(backend::parse_aborted_login)
+        {
             Some((result, cause)) => {
-                let failed = AttemptError::Rejected { result, detail: cause.to_owned() };
+                let failed = AttemptError::Rejected {
+                    result,
+                    detail: cause.to_owned(),
+                };
                 DispatchError::new(failed.failure(), failed.describe(&agent))
             }
             None => {
-                let detail = format!("lost the connection to the site during login through {agent}: {error}");
+                let detail = format!(
+                    "lost the connection to the site during login through {agent}: {error}"
+                );
                 DispatchError::new(SessionFailure::TunnelLost, detail)
             }
         };
@@ -182,9 +221,18 @@ impl Dispatcher {
     ) -> FailureContext {
         let resource = match recorder.caller_name().is_empty() {
             true => String::new(),
-            false => format!("{}/{}", self.inner.registry.directory().group_label(key.group), key.resource),
+            false => format!(
+                "{}/{}",
+                self.inner.registry.directory().group_label(key.group),
+                key.resource
+            ),
         };
-        FailureContext { hop, reason, resource, session: recorder.public_id() }
+        FailureContext {
+            hop,
+            reason,
+            resource,
+            session: recorder.public_id(),
+        }
     }
 
     fn record_open_failure(
@@ -202,7 +250,11 @@ impl Dispatcher {
         };
         let context = Box::new(self.failure_context(hop, failure.as_str(), key, recorder));
         recorder.close(SessionOutcome::NotOpened(failure), detail.clone());
-        OpenFailure { failure, detail, context }
+        OpenFailure {
+            failure,
+            detail,
+            context,
+        }
     }
 
     /// Spawns a task that opens and relays a session requested over a caller's own tunnel.
@@ -211,12 +263,21 @@ impl Dispatcher {
         let opening = self.inner.opening.token();
         self.inner.tasks.spawn(async move {
             let source = EarlyDataSource::CallerTunnel(&incoming);
-            let opened = dispatcher.open_with_permit(source, access, SessionPurpose::Plain).await;
+            let opened = dispatcher
+                .open_with_permit(source, access, SessionPurpose::Plain)
+                .await;
             drop(opening);
             match opened {
                 Ok(session) => session.relay(incoming.accept()).await,
-                Err(OpenFailure { failure, detail, context }) => {
-                    incoming.reject(failure.open_result(), &context.compose(&detail, MAX_MESSAGE_LEN));
+                Err(OpenFailure {
+                    failure,
+                    detail,
+                    context,
+                }) => {
+                    incoming.reject(
+                        failure.open_result(),
+                        &context.compose(&detail, MAX_MESSAGE_LEN),
+                    );
                 }
             }
         });
@@ -233,9 +294,14 @@ impl SessionPurpose {
                 is_observed: false,
                 ..inner.default_options(&CACHED_GREETING)
             },
-            Self::Request { preface, is_idempotent, .. } => {
-                SessionOpenOptions { is_idempotent: *is_idempotent, ..inner.default_options(preface) }
-            }
+            Self::Request {
+                preface,
+                is_idempotent,
+                ..
+            } => SessionOpenOptions {
+                is_idempotent: *is_idempotent,
+                ..inner.default_options(preface)
+            },
             Self::Cancel(preface) => SessionOpenOptions {
                 agent_wait_timeout: CANCEL_TIMEOUT,
                 open_timeout: CANCEL_TIMEOUT,
@@ -255,14 +321,21 @@ impl DispatcherInner {
         source: EarlyDataSource<'_>,
         access: &Access,
         mut purpose: SessionPurpose,
-    ) -> (SessionRecorder, Result<(OpenedSession, SessionPermit), DispatchError>) {
+    ) -> (
+        SessionRecorder,
+        Result<(OpenedSession, SessionPermit), DispatchError>,
+    ) {
         let started = Instant::now();
         let key = &access.request.key;
         let meters = self.group_meters(key.group);
         let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
         let recorder = match is_internal {
-            true => self.sessions.begin_internal(key, &meters, access.request.from),
-            false => self.sessions.begin(key, &meters, access.request.from, rand::random()),
+            true => self
+                .sessions
+                .begin_internal(key, &meters, access.request.from),
+            false => self
+                .sessions
+                .begin(key, &meters, access.request.from, rand::random()),
         };
         recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
@@ -274,7 +347,14 @@ impl DispatcherInner {
             SessionPurpose::Request { routed, .. } => routed.take(),
             _ => None,
         };
-        let opened = Box::pin(self.open(source, &recorder, access, purpose.open_options(self), routed)).await;
+        let opened = Box::pin(self.open(
+            source,
+            &recorder,
+            access,
+            purpose.open_options(self),
+            routed,
+        ))
+        .await;
         if opened.is_ok() && !is_internal {
             meters.record_open_duration(started.elapsed());
         }
@@ -287,7 +367,13 @@ impl CallerSession {
     /// loses access. `early` holds bytes that were already read from the stream.
     pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes) {
         let gate = self.gate();
-        let Self { opened: OpenedSession { session, slot }, access, recorder, retirement, .. } = self;
+        let Self {
+            opened: OpenedSession { session, slot },
+            access,
+            recorder,
+            retirement,
+            ..
+        } = self;
         if !early.is_empty() {
             // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
@@ -297,7 +383,10 @@ impl CallerSession {
             // Dropping the splice resets both sides.
             denial = access.revoked() => revoked_outcome(denial),
         };
-        let (outcome, detail) = retirement.as_ref().and_then(Retirement::outcome).unwrap_or(ended);
+        let (outcome, detail) = retirement
+            .as_ref()
+            .and_then(Retirement::outcome)
+            .unwrap_or(ended);
         debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         recorder.end(outcome, detail);
         drop(slot);
@@ -306,13 +395,22 @@ impl CallerSession {
     /// Like [`Self::splice`], for a caller that has its own tunnel.
     pub(crate) async fn relay(self, caller: SessionStream) {
         let gate = self.gate();
-        let Self { opened: OpenedSession { session, slot }, access, recorder, retirement, .. } = self;
+        let Self {
+            opened: OpenedSession { session, slot },
+            access,
+            recorder,
+            retirement,
+            ..
+        } = self;
         let ended = tokio::select! {
             end = relay(GatedSession::new(caller, gate), session) => session_outcome_of_relay(end),
             // Dropping the relay resets both sides.
             denial = access.revoked() => revoked_outcome(denial),
         };
-        let (outcome, detail) = retirement.as_ref().and_then(Retirement::outcome).unwrap_or(ended);
+        let (outcome, detail) = retirement
+            .as_ref()
+            .and_then(Retirement::outcome)
+            .unwrap_or(ended);
         recorder.end(outcome, detail);
         drop(slot);
     }
@@ -320,7 +418,13 @@ impl CallerSession {
     /// Like [`Self::splice`], for any kind of stream.
     pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_)) {
         let mut caller = GatedStream::new(caller, self.gate());
-        let Self { opened: OpenedSession { mut session, slot }, access, recorder, retirement, .. } = self;
+        let Self {
+            opened: OpenedSession { mut session, slot },
+            access,
+            recorder,
+            retirement,
+            ..
+        } = self;
         let copied = tokio::select! {
             copied = copy_bidirectional(&mut caller, &mut session) => copied,
             denial = access.revoked() => {
@@ -330,15 +434,23 @@ impl CallerSession {
         let ended = match (copied, session.wait_for_reset().now_or_never()) {
             (Ok(_), _) => (SessionOutcome::Closed, String::new()),
             (Err(_), Some(reset)) => (SessionOutcome::Reset(reset.reason), reset.detail),
-            (Err(error), None) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string()),
+            (Err(error), None) => (
+                SessionOutcome::Reset(ResetReason::CallerDisconnected),
+                error.to_string(),
+            ),
         };
-        let (outcome, detail) = retirement.as_ref().and_then(Retirement::outcome).unwrap_or(ended);
+        let (outcome, detail) = retirement
+            .as_ref()
+            .and_then(Retirement::outcome)
+            .unwrap_or(ended);
         recorder.end(outcome, detail);
         drop(slot);
     }
 
     fn gate(&self) -> Option<IdleGate> {
-        self.retirement.as_ref().map(|retirement| retirement.gate.clone())
+        self.retirement
+            .as_ref()
+            .map(|retirement| retirement.gate.clone())
     }
 
     pub(crate) const fn access(&self) -> &Access {
@@ -389,7 +501,10 @@ impl RequestSession {
 }
 
 fn revoked_outcome(denial: Denial) -> (SessionOutcome, String) {
-    (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string())
+    (
+        SessionOutcome::Reset(ResetReason::Revoked),
+        denial.to_string(),
+    )
 }
 
 /// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).
@@ -398,9 +513,15 @@ fn session_outcome_of_relay(end: RelayOutcome) -> (SessionOutcome, String) {
         RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
         // The caller's own tunnel ended, which says nothing about the agent's tunnel.
         RelayOutcome::FirstReset(reset)
-            if matches!(reset.reason, ResetReason::TunnelLost | ResetReason::PeerRestarted) =>
+            if matches!(
+                reset.reason,
+                ResetReason::TunnelLost | ResetReason::PeerRestarted
+            ) =>
         {
-            (SessionOutcome::Reset(ResetReason::CallerDisconnected), reset.detail)
+            (
+                SessionOutcome::Reset(ResetReason::CallerDisconnected),
+                reset.detail,
+            )
         }
         RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
             (SessionOutcome::Reset(reset.reason), reset.detail)
@@ -414,7 +535,11 @@ mod tests {
 
     #[test]
     fn lost_caller_tunnel_is_caller_disconnect() {
-        let lost = || SessionError { reason: ResetReason::TunnelLost, detail: String::new(), by_peer: false };
+        let lost = || SessionError {
+            reason: ResetReason::TunnelLost,
+            detail: String::new(),
+            by_peer: false,
+        };
         assert_eq!(
             session_outcome_of_relay(RelayOutcome::FirstReset(lost())).0,
             SessionOutcome::Reset(ResetReason::CallerDisconnected)

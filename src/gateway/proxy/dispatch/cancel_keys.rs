@@ -58,17 +58,27 @@ pub(super) struct CancelKeyGuard {
 
 impl Dispatcher {
     /// Makes `key` resolve to `target` until `session` ends.
-    pub(crate) fn register_cancel_key(&self, session: &mut CallerSession, key: Bytes, target: CancelTarget) {
+    pub(crate) fn register_cancel_key(
+        &self,
+        session: &mut CallerSession,
+        key: Bytes,
+        target: CancelTarget,
+    ) {
         session.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
     }
 
     /// Finds the open session with this key, at this gateway or at a peer.
     pub(crate) async fn find_cancel_target(&self, key: &Bytes) -> Option<CancelTarget> {
-        self.find_cancel_target_at(key, self.inner.peers.reachable()).await
+        self.find_cancel_target_at(key, self.inner.peers.reachable())
+            .await
     }
 
     /// Looks in this process, and then in its predecessors and at `peers`.
-    async fn find_cancel_target_at(&self, key: &Bytes, peers: Vec<PeerGateway>) -> Option<CancelTarget> {
+    async fn find_cancel_target_at(
+        &self,
+        key: &Bytes,
+        peers: Vec<PeerGateway>,
+    ) -> Option<CancelTarget> {
         let keys = &self.inner.cancel_keys;
         if let Some(target) = keys.get(key) {
             return Some(target);
@@ -91,7 +101,9 @@ impl Dispatcher {
     /// Answers a peer gateway's lookup from this gateway's own sessions.
     pub(crate) async fn serve_cancel_lookup(self, incoming: IncomingSession) {
         let mut session = incoming.accept();
-        let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, read_message(&mut session)).await else { return };
+        let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, read_message(&mut session)).await else {
+            return;
+        };
         if let Some(target) = self.find_cancel_target_at(&key, Vec::new()).await {
             // If this fails, the peer has stopped waiting.
             let _ = session.send_bytes(target.encode().into()).await;
@@ -101,7 +113,10 @@ impl Dispatcher {
 }
 
 async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarget> {
-    let request = OpenRequest { name: CANCEL_LOOKUP.to_owned(), ..OpenRequest::control() };
+    let request = OpenRequest {
+        name: CANCEL_LOOKUP.to_owned(),
+        ..OpenRequest::control()
+    };
     let mut session = tunnel.open(request).await.ok()?;
     session.send_bytes(key).await.ok()?;
     session.finish();
@@ -110,7 +125,10 @@ async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarge
 
 async fn read_message(session: &mut SessionStream) -> Option<Bytes> {
     let mut message = Vec::new();
-    AsyncReadExt::take(session, MAX_MESSAGE_BYTES).read_to_end(&mut message).await.ok()?;
+    AsyncReadExt::take(session, MAX_MESSAGE_BYTES)
+        .read_to_end(&mut message)
+        .await
+        .ok()?;
     Some(message.into())
 }
 
@@ -125,20 +143,31 @@ impl CancelTarget {
         let (group, resource) = parse_resource_path(fields.next()?)?;
         let connection_id = fields.next()?.parse().ok()?;
         let caller = fields.next()?.into();
-        Some(Self { resource_key: ResourceKey { group, resource }, caller, connection_id })
+        Some(Self {
+            resource_key: ResourceKey { group, resource },
+            caller,
+            connection_id,
+        })
     }
 }
 
 impl CancelKeys {
     pub(super) fn new() -> Arc<Self> {
         let lookups = Semaphore::new(MAX_LOOKUPS);
-        Arc::new(Self { targets: Mutex::default(), serial: AtomicU64::new(0), lookups })
+        Arc::new(Self {
+            targets: Mutex::default(),
+            serial: AtomicU64::new(0),
+            lookups,
+        })
     }
 
     fn insert(self: &Arc<Self>, key: Bytes, target: CancelTarget) -> CancelKeyGuard {
         let entry = (key, self.serial.fetch_add(1, Relaxed));
         self.targets.lock().insert(entry.clone(), target);
-        CancelKeyGuard { keys: self.clone(), entry }
+        CancelKeyGuard {
+            keys: self.clone(),
+            entry,
+        }
     }
 
     /// Returns the session that has this key. Returns `None` if several sessions have it, since picking one
@@ -171,8 +200,15 @@ mod tests {
     use super::*;
 
     fn target(connection_id: u32) -> CancelTarget {
-        let resource_key = ResourceKey { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
-        CancelTarget { resource_key, caller: "acme/Jane Doe".into(), connection_id }
+        let resource_key = ResourceKey {
+            group: GroupId::from_random(1),
+            resource: "shop".parse().unwrap(),
+        };
+        CancelTarget {
+            resource_key,
+            caller: "acme/Jane Doe".into(),
+            connection_id,
+        }
     }
 
     #[test]
@@ -192,7 +228,10 @@ mod tests {
 
     #[test]
     fn cancel_target_round_trips_and_empty_response_is_none() {
-        assert_eq!(CancelTarget::decode(target(7).encode().as_bytes()), Some(target(7)));
+        assert_eq!(
+            CancelTarget::decode(target(7).encode().as_bytes()),
+            Some(target(7))
+        );
         assert_eq!(CancelTarget::decode(b""), None);
     }
 }

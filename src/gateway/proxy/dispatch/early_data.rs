@@ -60,7 +60,10 @@ impl EarlyData {
             EarlyDataSource::Silent => std::future::pending().await,
             EarlyDataSource::Forwarded(incoming) => {
                 incoming.canceled().await;
-                Err(io::Error::new(io::ErrorKind::ConnectionAborted, "canceled by the peer gateway"))
+                Err(io::Error::new(
+                    io::ErrorKind::ConnectionAborted,
+                    "canceled by the peer gateway",
+                ))
             }
         }
     }
@@ -79,7 +82,11 @@ impl EarlyData {
                 std::future::pending::<()>().await;
             }
             caller.readable().await?;
-            let read_size = if self.chunks.is_empty() { FIRST_READ_BYTES } else { MAX_READ_BYTES };
+            let read_size = if self.chunks.is_empty() {
+                FIRST_READ_BYTES
+            } else {
+                MAX_READ_BYTES
+            };
             if let Some(bytes) = self.try_read_chunk(caller, remaining.min(read_size))? {
                 return Ok(bytes);
             }
@@ -90,17 +97,25 @@ impl EarlyData {
         let remaining = MAX_EARLY_DATA_BYTES - self.length;
         if !self.ended && remaining > 0 {
             let bytes = caller.read_early_data(remaining.min(MAX_READ_BYTES)).await;
-            let bytes = bytes.map_err(|reset| io::Error::new(io::ErrorKind::ConnectionAborted, reset))?;
+            let bytes =
+                bytes.map_err(|reset| io::Error::new(io::ErrorKind::ConnectionAborted, reset))?;
             if !bytes.is_empty() {
                 return Ok(self.push(bytes));
             }
             self.ended = true;
         }
         caller.canceled().await;
-        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "canceled by the caller"))
+        Err(io::Error::new(
+            io::ErrorKind::ConnectionAborted,
+            "canceled by the caller",
+        ))
     }
 
-    fn try_read_chunk(&mut self, caller: &TcpStream, remaining: usize) -> io::Result<Option<Bytes>> {
+    fn try_read_chunk(
+        &mut self,
+        caller: &TcpStream,
+        remaining: usize,
+    ) -> io::Result<Option<Bytes>> {
         let mut buffer = vec![0; remaining];
         match read_available_bytes(caller, &mut buffer) {
             Ok(0) => {
@@ -143,11 +158,14 @@ mod tests {
     async fn expect_bytes(early: &mut EarlyData, accepted: &TcpStream, expected: usize) {
         let mut received = 0;
         while received < expected {
-            received += timeout(TEST_TIMEOUT, early.read_more(EarlyDataSource::Socket(accepted)))
-                .await
-                .expect("no data arrived")
-                .unwrap()
-                .len();
+            received += timeout(
+                TEST_TIMEOUT,
+                early.read_more(EarlyDataSource::Socket(accepted)),
+            )
+            .await
+            .expect("no data arrived")
+            .unwrap()
+            .len();
         }
         assert_eq!(received, expected);
     }
@@ -208,7 +226,12 @@ mod tests {
                     }
                 }
             };
-            assert_eq!(timeout(TEST_TIMEOUT, reading).await.expect("the read timed out"), expected);
+            assert_eq!(
+                timeout(TEST_TIMEOUT, reading)
+                    .await
+                    .expect("the read timed out"),
+                expected
+            );
         }
     }
 }

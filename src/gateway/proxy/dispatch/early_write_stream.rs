@@ -46,9 +46,11 @@ impl Drop for PendingStreamState {
     /// Closes the session gracefully in the background if the client has shut down its write side. Simply
     /// dropping the session before the agent has finished would reset it.
     fn drop(&mut self) {
-        if let (Some(session), true, Ok(runtime)) =
-            (self.session.take(), self.is_shut_down, Handle::try_current())
-        {
+        if let (Some(session), true, Ok(runtime)) = (
+            self.session.take(),
+            self.is_shut_down,
+            Handle::try_current(),
+        ) {
             runtime.spawn(session.close_gracefully());
         }
     }
@@ -97,7 +99,11 @@ impl PendingStreamState {
 }
 
 impl AsyncRead for PendingStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         match &mut state.session {
             Some(session) => Pin::new(session).poll_read(cx, out),
@@ -110,7 +116,11 @@ impl AsyncRead for PendingStream {
 }
 
 impl AsyncWrite for PendingStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 

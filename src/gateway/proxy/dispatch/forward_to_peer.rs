@@ -16,8 +16,8 @@ use warren_net::keyed_limiter::Permit;
 use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
 
 use super::{
-    DispatchError, DispatcherInner, SessionOpenOptions, attempt::AttemptError, early_data::EarlyData,
-    preface_len,
+    DispatchError, DispatcherInner, SessionOpenOptions, attempt::AttemptError,
+    early_data::EarlyData, preface_len,
 };
 use crate::{
     access::Access,
@@ -86,7 +86,10 @@ impl DispatcherInner {
 impl SessionForwarder<'_> {
     /// Tries the reachable peers in order until one accepts the session. Returns an error if a peer's
     /// rejection is final. Cancel safe.
-    pub(super) async fn try_peers(&self, early: &EarlyData) -> Result<ForwardOutcome, DispatchError> {
+    pub(super) async fn try_peers(
+        &self,
+        early: &EarlyData,
+    ) -> Result<ForwardOutcome, DispatchError> {
         let mut last = None;
         let peers = &self.dispatcher.peers;
         let group = self.access.request.key.group;
@@ -101,15 +104,28 @@ impl SessionForwarder<'_> {
             let start = SystemTime::now();
             let started = Instant::now();
             let mut session_id = None;
-            let opened = self.open_on_peer(&peer, left.min(PEER_OPEN_TIMEOUT), &mut session_id).await;
-            let result = opened.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
+            let opened = self
+                .open_on_peer(&peer, left.min(PEER_OPEN_TIMEOUT), &mut session_id)
+                .await;
+            let result = opened
+                .as_ref()
+                .map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
             let took = started.elapsed();
-            let attempt = ForwardAttempt { to: gateway, session_id, result, start, took };
+            let attempt = ForwardAttempt {
+                to: gateway,
+                session_id,
+                result,
+                start,
+                took,
+            };
             self.recorder.record_forward_attempt(&attempt);
             let failed = match opened {
                 Ok((session, permit)) => {
                     peers.set_preferred_peer(group, gateway);
-                    if peers.throttle().lift(group, &self.access.request.key.resource) {
+                    if peers
+                        .throttle()
+                        .lift(group, &self.access.request.key.resource)
+                    {
                         self.dispatcher.registry.notify_group_changed(group);
                     }
                     metrics::count_forwarded_session(OpenResult::Ok.as_str());
@@ -119,14 +135,21 @@ impl SessionForwarder<'_> {
                             break;
                         }
                     }
-                    return Ok(ForwardOutcome::Accepted(ForwardedSession { session, gateway, permit }));
+                    return Ok(ForwardOutcome::Accepted(ForwardedSession {
+                        session,
+                        gateway,
+                        permit,
+                    }));
                 }
                 Err(failed) => failed,
             };
             debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
             if self.is_final_rejection(&failed) {
                 metrics::count_forwarded_session(failed.as_str());
-                return Err(DispatchError::new(failed.failure(), describe_peer_failure(gateway, &failed)));
+                return Err(DispatchError::new(
+                    failed.failure(),
+                    describe_peer_failure(gateway, &failed),
+                ));
             }
             last = Some(PeerRejection { gateway, failed });
         }
@@ -141,26 +164,38 @@ impl SessionForwarder<'_> {
         reported_by: Option<GatewayId>,
         early: &EarlyData,
     ) -> Result<Option<ForwardedSession>, AttemptError> {
-        let pinned = Self { only_agent: Some(agent), first_peer: reported_by, ..*self };
+        let pinned = Self {
+            only_agent: Some(agent),
+            first_peer: reported_by,
+            ..*self
+        };
         match pinned.try_peers(early).await {
             Ok(ForwardOutcome::Accepted(forwarded)) => Ok(Some(forwarded)),
             Ok(ForwardOutcome::Declined(_)) => Ok(None),
-            Err(DispatchError { failure, detail }) => {
-                Err(AttemptError::RejectedAtPeer { result: failure.open_result(), detail })
-            }
+            Err(DispatchError { failure, detail }) => Err(AttemptError::RejectedAtPeer {
+                result: failure.open_result(),
+                detail,
+            }),
         }
     }
 
     /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
         let ResourceKey { group, resource } = &self.access.request.key;
-        self.dispatcher.peers.throttle().try_acquire(*group, resource, tokio::time::Instant::now())
+        self.dispatcher
+            .peers
+            .throttle()
+            .try_acquire(*group, resource, tokio::time::Instant::now())
     }
 
     /// Records that all peers declined, and returns when to try again.
     pub(super) fn record_all_declined(&self) -> tokio::time::Instant {
         let ResourceKey { group, resource } = &self.access.request.key;
-        self.dispatcher.peers.throttle().record_declined(*group, resource, tokio::time::Instant::now())
+        self.dispatcher.peers.throttle().record_declined(
+            *group,
+            resource,
+            tokio::time::Instant::now(),
+        )
     }
 
     /// Returns whether a peer gateway's rejection makes trying other peers pointless, because it came from the
@@ -168,7 +203,10 @@ impl SessionForwarder<'_> {
     fn is_final_rejection(&self, failed: &AttemptError) -> bool {
         use OpenResult as R;
         match failed {
-            AttemptError::Rejected { result: R::Internal, .. } => self.only_agent.is_some(),
+            AttemptError::Rejected {
+                result: R::Internal,
+                ..
+            } => self.only_agent.is_some(),
             AttemptError::Rejected { result, .. } => {
                 !matches!(result, R::Busy | R::Draining | R::Unknown | R::Other(_))
             }
@@ -190,13 +228,21 @@ impl SessionForwarder<'_> {
             .try_acquire(tenant)
             .and_then(|open| Ok((open, limits.sessions.try_acquire(tenant)?)))
         else {
-            let detail = "the group or its customer has reached its limit of forwarded sessions".to_owned();
-            return Err(AttemptError::Rejected { result: OpenResult::Busy, detail });
+            let detail =
+                "the group or its customer has reached its limit of forwarded sessions".to_owned();
+            return Err(AttemptError::Rejected {
+                result: OpenResult::Busy,
+                detail,
+            });
         };
         let name = ForwardedName::new(self.access, self.only_agent);
         let view = self.dispatcher.registry.get_or_create_group(group).view();
-        let resume_timeout = view
-            .and_then(|view| view.resources.get(&self.access.request.key.resource)?.resource.resume_timeout);
+        let resume_timeout = view.and_then(|view| {
+            view.resources
+                .get(&self.access.request.key.resource)?
+                .resource
+                .resume_timeout
+        });
         let request = OpenRequest {
             deadline: open_timeout,
             trace: self.recorder.trace(),
@@ -208,7 +254,13 @@ impl SessionForwarder<'_> {
         };
         let open_timeout = open_timeout + self.dispatcher.limits.response_grace;
         let mut status = tunnel.status();
-        let unresponsive = async { drop(status.wait_for(|status| status.liveness != Liveness::Alive).await) };
+        let unresponsive = async {
+            drop(
+                status
+                    .wait_for(|status| status.liveness != Liveness::Alive)
+                    .await,
+            )
+        };
         let open = async {
             let (session, response) = tunnel.open_early(request).await?;
             *session_id = Some(session.id());
@@ -238,7 +290,11 @@ impl DispatchError {
     pub(super) fn with_peer_rejection(mut self, declined: Option<PeerRejection>) -> Self {
         if let Some(PeerRejection { gateway, failed }) = declined {
             metrics::count_forwarded_session(failed.as_str());
-            self.detail = format!("{}; {}", self.detail, describe_peer_failure(gateway, &failed));
+            self.detail = format!(
+                "{}; {}",
+                self.detail,
+                describe_peer_failure(gateway, &failed)
+            );
         }
         self
     }

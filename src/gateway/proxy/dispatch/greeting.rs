@@ -30,7 +30,9 @@ pub(super) async fn wait_for_refusal(
     source: EarlyDataSource<'_>,
 ) -> io::Result<Option<PathFault>> {
     let mut deadline = pin!(sleep(GREETING_TIMEOUT));
-    while observer.expectation.has_greeting && early.chunks().is_empty() || early.is_ssh_identification() {
+    while observer.expectation.has_greeting && early.chunks().is_empty()
+        || early.is_ssh_identification()
+    {
         tokio::select! {
             biased;
             first = session.peek_first_read() => {

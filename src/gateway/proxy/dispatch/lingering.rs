@@ -35,14 +35,23 @@ struct HeldCapacity {
 
 impl Dispatcher {
     /// Reports this process's sessions to a successor, until it closes `link`.
-    pub async fn report_to_successor(&self, mut link: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    pub async fn report_to_successor(
+        &self,
+        mut link: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> io::Result<()> {
         let mut reported = BTreeMap::new();
         loop {
             let current = self.inner.sessions.list_usage();
-            let ended = reported.keys().filter(|id| !current.contains_key(id)).map(|id| (*id, None));
-            let changed = current.iter().filter(|(id, usage)| reported.get(*id) != Some(*usage));
-            let updates: Vec<_> =
-                ended.chain(changed.map(|(id, usage)| (*id, Some(usage.clone())))).collect();
+            let ended = reported
+                .keys()
+                .filter(|id| !current.contains_key(id))
+                .map(|id| (*id, None));
+            let changed = current
+                .iter()
+                .filter(|(id, usage)| reported.get(*id) != Some(*usage));
+            let updates: Vec<_> = ended
+                .chain(changed.map(|(id, usage)| (*id, Some(usage.clone()))))
+                .collect();
             write_json_lines(&mut link, &updates).await?;
             reported = current;
             // The successor sends nothing, so a read ends only when it closes the link.
@@ -76,11 +85,19 @@ impl Dispatcher {
 
     /// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial this process.
     pub fn expect_agents_to_reconnect(&self) {
-        self.inner.agents_expected_by.get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
+        self.inner
+            .agents_expected_by
+            .get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
     }
 
     async fn hold_capacity(&self, usage: SessionUsage) -> HeldCapacity {
-        let SessionUsage { group, resource, caller, agent, is_for_peer } = usage;
+        let SessionUsage {
+            group,
+            resource,
+            caller,
+            agent,
+            is_for_peer,
+        } = usage;
         let registry = &self.inner.registry;
         HeldCapacity {
             _counted: self.inner.lingering.token(),

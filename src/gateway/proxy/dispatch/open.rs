@@ -12,7 +12,8 @@ use warren_net::keyed_limiter::Permit;
 use warren_tunnel::{OpenRequest, OpenResult, SessionStream};
 
 use super::{
-    DispatchError, DispatcherInner, OpenedSession, ResponseObserver, SessionOpenOptions, SessionSlot,
+    DispatchError, DispatcherInner, OpenedSession, ResponseObserver, SessionOpenOptions,
+    SessionSlot,
     attempt::{AttemptError, AttemptTunnel, try_open_on_agent},
     early_data::{EarlyData, EarlyDataSource},
     forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder},
@@ -77,8 +78,9 @@ impl DispatcherInner {
         tokio::task::yield_now().await;
         let group = self.registry.get_or_create_group(key.group);
         let resource_slot = if options.takes_resource_slot {
-            let limit =
-                group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
+            let limit = group
+                .view()
+                .and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
             let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
             let slot = self.resource_slots.acquire_slot(key, limit).await;
             Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
@@ -119,7 +121,11 @@ impl SessionOpener<'_> {
                         return Ok(opened);
                     }
                 }
-                SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
+                SelectedRoute::Forwarded(ForwardedSession {
+                    session,
+                    gateway,
+                    permit,
+                }) => {
                     self.recorder.record_forwarded(gateway, session.meter());
                     let slot = SessionSlot {
                         lease: None,
@@ -151,7 +157,12 @@ impl SessionOpener<'_> {
         if self.tried.is_empty() {
             return self
                 .dispatcher
-                .select_route(&self.group, self.route_request(), self.options, &self.forwarder)
+                .select_route(
+                    &self.group,
+                    self.route_request(),
+                    self.options,
+                    &self.forwarder,
+                )
                 .await;
         }
         let no_agent = match DispatcherInner::select_agent(&self.group, self.route_request()) {
@@ -173,7 +184,10 @@ impl SessionOpener<'_> {
     }
 
     /// Tries one agent. Returns `None` if another attempt should follow.
-    async fn attempt(&mut self, mut chosen: ChosenAgent) -> Result<Option<OpenedSession>, DispatchError> {
+    async fn attempt(
+        &mut self,
+        mut chosen: ChosenAgent,
+    ) -> Result<Option<OpenedSession>, DispatchError> {
         // Another thread may have changed the config since `open` last checked.
         self.access.check()?;
         let agent = chosen.session.agent;
@@ -211,7 +225,10 @@ impl SessionOpener<'_> {
             Ok(Some(fault)) if self.choose_agent_after_refusal(agent) => {
                 observer.record(Response::Failed(fault));
                 let detail = "the server turned the connection away".to_owned();
-                let failed = AttemptError::Rejected { result: OpenResult::Refused, detail };
+                let failed = AttemptError::Rejected {
+                    result: OpenResult::Refused,
+                    detail,
+                };
                 self.last_error = Some(self.record_failure(&chosen, attempt, &failed));
                 metrics::count_retry(failed.as_str());
                 return Ok(None);
@@ -222,7 +239,11 @@ impl SessionOpener<'_> {
                 self.refused.clear();
             }
             Err(error) => {
-                return Err(self.record_failure(&chosen, attempt, &AttemptError::CallerDisconnected(error)));
+                return Err(self.record_failure(
+                    &chosen,
+                    attempt,
+                    &AttemptError::CallerDisconnected(error),
+                ));
             }
         }
         Ok(Some(self.complete(chosen, attempt, accepted, observer)))
@@ -234,15 +255,29 @@ impl SessionOpener<'_> {
         chosen: &ChosenAgent,
         number: &mut Option<u64>,
     ) -> Result<Option<AcceptedSession>, AttemptError> {
-        let Self { recorder, options, .. } = *self;
+        let Self {
+            recorder, options, ..
+        } = *self;
         let agent = chosen.session.agent;
         let Some(tunnel) = &chosen.lease.tunnel else {
-            let forwarded =
-                self.forwarder.try_agent_at_peers(agent, chosen.peer, &self.early).await.transpose();
-            let Some(forwarded) = forwarded else { return Ok(None) };
+            let forwarded = self
+                .forwarder
+                .try_agent_at_peers(agent, chosen.peer, &self.early)
+                .await
+                .transpose();
+            let Some(forwarded) = forwarded else {
+                return Ok(None);
+            };
             recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
-            let ForwardedSession { session, gateway, permit } = forwarded?;
-            return Ok(Some(AcceptedSession { stream: session, peer: Some((gateway, permit)) }));
+            let ForwardedSession {
+                session,
+                gateway,
+                permit,
+            } = forwarded?;
+            return Ok(Some(AcceptedSession {
+                stream: session,
+                peer: Some((gateway, permit)),
+            }));
         };
         recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
         let request = OpenRequest {
@@ -256,7 +291,10 @@ impl SessionOpener<'_> {
             ..OpenRequest::resource(chosen.session.resource.as_str())
         };
         let timeout = options.open_timeout + self.dispatcher.limits.response_grace;
-        let tunnel = AttemptTunnel { handle: &tunnel.handle, resume_timeout: chosen.resume_timeout };
+        let tunnel = AttemptTunnel {
+            handle: &tunnel.handle,
+            resume_timeout: chosen.resume_timeout,
+        };
         let stream = try_open_on_agent(
             tunnel,
             request,
@@ -276,7 +314,8 @@ impl SessionOpener<'_> {
         observer: &ResponseObserver,
     ) -> std::io::Result<Option<PathFault>> {
         // The gateway that has forwarded a session retries it itself.
-        if !self.options.preface.is_empty() || matches!(self.caller, EarlyDataSource::Forwarded(_)) {
+        if !self.options.preface.is_empty() || matches!(self.caller, EarlyDataSource::Forwarded(_))
+        {
             return Ok(None);
         }
         wait_for_refusal(stream, observer, &mut self.early, self.caller).await
@@ -335,12 +374,16 @@ impl SessionOpener<'_> {
             return Err(error);
         }
         if failed.is_agent_fault() {
-            self.group.record_open_outcome(agent, OpenOutcome::Failed, Instant::now());
+            self.group
+                .record_open_outcome(agent, OpenOutcome::Failed, Instant::now());
         } else if failed.is_target_fault() {
             self.missed.push(agent);
         }
         self.tried.push(agent);
-        if !(failed.may_retry(self.options.is_idempotent) && self.may_retry() && self.withdraw_retry()) {
+        if !(failed.may_retry(self.options.is_idempotent)
+            && self.may_retry()
+            && self.withdraw_retry())
+        {
             return Err(error);
         }
         self.last_error = Some(error);
@@ -359,8 +402,14 @@ impl SessionOpener<'_> {
         let AcceptedSession { mut stream, peer } = accepted;
         // The target works, so the agents that failed have a bad path to it.
         let served_by = chosen.session.agent;
-        let missed = self.missed.iter().map(|agent| (*agent, PathOutcome::Missed));
-        let refused = self.refused.iter().map(|agent| (*agent, PathOutcome::Refused { served_by }));
+        let missed = self
+            .missed
+            .iter()
+            .map(|agent| (*agent, PathOutcome::Missed));
+        let refused = self
+            .refused
+            .iter()
+            .map(|agent| (*agent, PathOutcome::Refused { served_by }));
         self.group.record_target_reached(
             &chosen.session,
             missed.chain(refused),
@@ -385,6 +434,9 @@ impl SessionOpener<'_> {
             _ if self.options.is_observed => observer.spawn_for_stream(&stream),
             _ => {}
         }
-        OpenedSession { session: stream, slot }
+        OpenedSession {
+            session: stream,
+            slot,
+        }
     }
 }

@@ -61,7 +61,9 @@ impl ResponseObserver {
     pub(super) fn spawn_for_stream(self, stream: &SessionStream) {
         let first_read = stream.watch_first_read();
         tokio::spawn(async move {
-            let observed = self.observe(first_read, |read, after| self.classify(read.as_ref().ok()?, after));
+            let observed = self.observe(first_read, |read, after| {
+                self.classify(read.as_ref().ok()?, after)
+            });
             drop(timeout(FIRST_READ_TIMEOUT, observed).await);
         });
     }
@@ -70,7 +72,9 @@ impl ResponseObserver {
     pub(super) fn classify(&self, read: &FirstRead, after: Duration) -> Option<Response> {
         match read {
             FirstRead::Data(bytes) => Some(Response::from_first_bytes(bytes, after)),
-            FirstRead::Eof if !self.meter.is_finished() => Some(Response::Failed(PathFault::EmptyReply)),
+            FirstRead::Eof if !self.meter.is_finished() => {
+                Some(Response::Failed(PathFault::EmptyReply))
+            }
             // A port check sends nothing.
             FirstRead::Eof => (self.meter.sent() > 0).then_some(Response::Unanswered),
             FirstRead::Reset(ResetReason::TargetReset) => Some(Response::Failed(PathFault::Reset)),
@@ -79,7 +83,8 @@ impl ResponseObserver {
     }
 
     pub(super) fn record(&self, response: Response) {
-        self.group.record_response(&self.session, response, Instant::now());
+        self.group
+            .record_response(&self.session, response, Instant::now());
     }
 
     /// Returns `true` once the caller has waited for the target until the deadline, and `false` if it is not

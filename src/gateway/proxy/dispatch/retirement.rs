@@ -44,12 +44,17 @@ impl Retirement {
         let gate = IdleGate::new(tracker);
         let closing = gate.clone();
         let task = tokio::spawn(async move { closing.retire(triggers.wait().await).await });
-        Self { gate, _task: AbortOnDropHandle::new(task) }
+        Self {
+            gate,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     /// Returns the session's outcome if the gate has closed it. How the two sides then disconnect is irrelevant.
     pub(super) fn outcome(&self) -> Option<(SessionOutcome, String)> {
-        self.gate.retirement_reason().map(|reason| (SessionOutcome::Retired, reason))
+        self.gate
+            .retirement_reason()
+            .map(|reason| (SessionOutcome::Retired, reason))
     }
 }
 
@@ -62,9 +67,15 @@ impl RetirementTriggers {
     ) -> Self {
         Self {
             registry: dispatcher.registry.clone(),
-            group: dispatcher.registry.get_or_create_group(access.request.key.group),
+            group: dispatcher
+                .registry
+                .get_or_create_group(access.request.key.group),
             access: access.clone(),
-            agent: opened.slot.lease.as_ref().and_then(|lease| Some(lease.tunnel.as_ref()?.agent)),
+            agent: opened
+                .slot
+                .lease
+                .as_ref()
+                .and_then(|lease| Some(lease.tunnel.as_ref()?.agent)),
             upstream: opened.session.retirement_handle(),
             downstream,
         }
@@ -74,10 +85,14 @@ impl RetirementTriggers {
     pub(super) async fn wait(&self) -> String {
         let jitter = rand::random();
         let resource = &self.access.request.key.resource;
-        let downstream = self.downstream.as_ref().map(|handle| handle.requested(jitter));
-        let drained = self
-            .agent
-            .map(|agent| self.group.wait_until_drained_by_operator(&self.registry, agent, resource, jitter));
+        let downstream = self
+            .downstream
+            .as_ref()
+            .map(|handle| handle.requested(jitter));
+        let drained = self.agent.map(|agent| {
+            self.group
+                .wait_until_drained_by_operator(&self.registry, agent, resource, jitter)
+        });
         tokio::select! {
             reason = self.upstream.requested(jitter) => reason,
             Some(reason) = OptionFuture::from(downstream) => reason,
@@ -97,8 +112,9 @@ impl RetirementTriggers {
                 .resources
                 .get(resource)
                 .and_then(|known| known.resource.max_session_age);
-            let due = max_age
-                .map(|max_age| sleep_until(time_for_age(Instant::now(), opened, max_age, jitter).into()));
+            let due = max_age.map(|max_age| {
+                sleep_until(time_for_age(Instant::now(), opened, max_age, jitter).into())
+            });
             tokio::select! {
                 Some(()) = OptionFuture::from(due) => return,
                 // This cannot fail, because the group holds the sender.

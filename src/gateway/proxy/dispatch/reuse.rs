@@ -31,7 +31,11 @@ pub(crate) struct SessionRoute {
 
 impl SessionRoute {
     pub(super) const fn new(tunnel: &AgentTunnel, revision: Revision) -> Self {
-        Self { agent: tunnel.agent, process: tunnel.hello.process(), revision }
+        Self {
+            agent: tunnel.agent,
+            process: tunnel.hello.process(),
+            revision,
+        }
     }
 }
 
@@ -88,9 +92,21 @@ impl Dispatcher {
             .tunnel
             .as_ref()
             .and_then(|tunnel| take(SessionRoute::new(tunnel, chosen.session.revision)));
-        let Some((idle, reusable)) = idle else { return Err(chosen) };
-        let Ok(permit) = inner.acquire_permit(access) else { return Err(chosen) };
-        let ChosenAgent { plan, session, expectation, lease, name, targets, .. } = *chosen;
+        let Some((idle, reusable)) = idle else {
+            return Err(chosen);
+        };
+        let Ok(permit) = inner.acquire_permit(access) else {
+            return Err(chosen);
+        };
+        let ChosenAgent {
+            plan,
+            session,
+            expectation,
+            lease,
+            name,
+            targets,
+            ..
+        } = *chosen;
         let meters = inner.group_meters(key.group);
         let recorder = inner.sessions.begin(key, &meters, from, rand::random());
         recorder.set_caller_name(access.caller_name());
@@ -108,8 +124,13 @@ impl Dispatcher {
         recorder.record_reused(attempt, reusable.meter.clone());
         meters.record_open_duration(started.elapsed());
         let group = inner.registry.get_or_create_group(key.group);
-        let observer =
-            ResponseObserver { group, session, expectation, started, meter: reusable.meter.clone() };
+        let observer = ResponseObserver {
+            group,
+            session,
+            expectation,
+            started,
+            meter: reusable.meter.clone(),
+        };
         // The sessions of a resource with a limit are never pooled.
         let slot = SessionSlot {
             lease: Some(lease),
@@ -117,6 +138,15 @@ impl Dispatcher {
             _resource: None,
             observer: Some(Box::new(observer)),
         };
-        Ok((idle, RequestSession { slot, recorder, reusable, _permit: permit, _task: inner.tasks.token() }))
+        Ok((
+            idle,
+            RequestSession {
+                slot,
+                recorder,
+                reusable,
+                _permit: permit,
+                _task: inner.tasks.token(),
+            },
+        ))
     }
 }

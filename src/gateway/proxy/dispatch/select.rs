@@ -55,22 +55,29 @@ impl DispatcherInner {
                     // Release the agent's slot while waiting for the peers.
                     drop(chosen);
                     may_try_peers = false;
-                    match self.forward_unless_agent_appears(group, &mut changes, request, forwarder).await? {
+                    match self
+                        .forward_unless_agent_appears(group, &mut changes, request, forwarder)
+                        .await?
+                    {
                         Break(route) => return Ok(route),
                         Continue(_) => continue,
                     }
                 }
                 Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
                 // A peer would apply the same outdated rule.
-                Err(denied) if denied.failure == SessionFailure::CallerDenied => return Err(denied),
+                Err(denied) if denied.failure == SessionFailure::CallerDenied => {
+                    return Err(denied);
+                }
                 Err(no_agent) => no_agent,
             };
             // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
             // stale.
             let is_conclusive =
                 no_agent.failure == SessionFailure::UnknownResource && group.can_serve_locally();
-            unknown_since = is_conclusive.then(|| unknown_since.unwrap_or_else(tokio::time::Instant::now));
-            let until = unknown_since.map_or(until, |since| until.min(since + UNKNOWN_RESOURCE_WAIT));
+            unknown_since =
+                is_conclusive.then(|| unknown_since.unwrap_or_else(tokio::time::Instant::now));
+            let until =
+                unknown_since.map_or(until, |since| until.min(since + UNKNOWN_RESOURCE_WAIT));
             let is_draining = self.shutdown.drain.is_cancelled();
             let mut wake = until;
             if may_forward && !is_conclusive {
@@ -145,9 +152,10 @@ impl DispatcherInner {
     ) -> Result<Box<ChosenAgent>, DispatchError> {
         let (failure, detail) = match group.route(request, rand::random(), Instant::now()) {
             RouteResult::Agent(chosen) => return Ok(chosen),
-            RouteResult::UnknownGroup => {
-                (SessionFailure::NoAgent, "no agents in the group are connected".to_owned())
-            }
+            RouteResult::UnknownGroup => (
+                SessionFailure::NoAgent,
+                "no agents in the group are connected".to_owned(),
+            ),
             RouteResult::UnknownResource => (
                 SessionFailure::UnknownResource,
                 format!("resource `{}` not found in the group", request.resource),
@@ -166,8 +174,15 @@ impl DispatcherInner {
                     format!("{}: {excluded}", record.member)
                 };
                 let all: Vec<_> = plan.records.iter().map(describe).collect();
-                let reasons = if all.is_empty() { String::new() } else { format!(" ({})", all.join(", ")) };
-                (SessionFailure::NoAgent, format!("no agent is available{reasons}"))
+                let reasons = if all.is_empty() {
+                    String::new()
+                } else {
+                    format!(" ({})", all.join(", "))
+                };
+                (
+                    SessionFailure::NoAgent,
+                    format!("no agent is available{reasons}"),
+                )
             }
         };
         Err(DispatchError { failure, detail })

@@ -40,8 +40,16 @@ impl Dispatcher {
         name: ForwardedName,
         gateway: u64,
     ) {
-        let ForwardedName { key, entry, protocol, caller, only_agent } = name;
-        let Some(incoming) = self.apply_resume_timeout(incoming, &key) else { return };
+        let ForwardedName {
+            key,
+            entry,
+            protocol,
+            caller,
+            only_agent,
+        } = name;
+        let Some(incoming) = self.apply_resume_timeout(incoming, &key) else {
+            return;
+        };
         let request = incoming.request();
         // The peer has verified the token, and ends the session when the token does.
         let credential = (!request.caller_name.is_empty()).then(|| {
@@ -50,8 +58,19 @@ impl Dispatcher {
                 ..Principal::for_resource(request.caller_name.as_str().into(), &key)
             })
         });
-        let from = request.caller.parse().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
-        let access = self.access(AccessRequest { key, from, entry, protocol }, credential);
+        let from = request
+            .caller
+            .parse()
+            .unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
+        let access = self.access(
+            AccessRequest {
+                key,
+                from,
+                entry,
+                protocol,
+            },
+            credential,
+        );
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         let permit = match inner.acquire_permit(&access) {
@@ -59,7 +78,9 @@ impl Dispatcher {
             Err(error) => return incoming.reject(OpenResult::Busy, &error.detail),
         };
         self.inner.tasks.spawn(async move {
-            inner.serve_forwarded_session(incoming, &access, only_agent, gateway, opening).await;
+            inner
+                .serve_forwarded_session(incoming, &access, only_agent, gateway, opening)
+                .await;
             drop(permit);
         });
     }
@@ -75,17 +96,28 @@ impl DispatcherInner {
         opening: TaskTrackerToken,
     ) {
         let request = incoming.request();
-        let AccessRequest { ref key, from, entry, .. } = access.request;
+        let AccessRequest {
+            ref key,
+            from,
+            entry,
+            ..
+        } = access.request;
         let trace = TraceId(request.trace);
         let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
         let label = self.registry.directory().group_label(key.group);
-        let mut recorder = self.sessions.begin_forwarded(key, label.clone(), from, trace.0, parent_span);
+        let mut recorder =
+            self.sessions
+                .begin_forwarded(key, label.clone(), from, trace.0, parent_span);
         recorder.origin_id = Some(request.public_id.clone()).filter(|id| !id.is_empty());
         if !request.caller_name.is_empty() {
             recorder.set_caller_name(request.caller_name.as_str().into());
         }
-        let timed_out =
-            || DispatchError::new(SessionFailure::AgentTimeout, "timed out waiting for an agent to respond");
+        let timed_out = || {
+            DispatchError::new(
+                SessionFailure::AgentTimeout,
+                "timed out waiting for an agent to respond",
+            )
+        };
         // The peer sends the preface right behind the request, so a timeout means that it has failed.
         let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
             return Self::reject_incoming(incoming, recorder, timed_out());
@@ -101,14 +133,19 @@ impl DispatcherInner {
         };
         let source = EarlyDataSource::Forwarded(&incoming);
         let open = Box::pin(self.open(source, &recorder, access, options, None));
-        let opened = timeout(request.deadline, open).await.unwrap_or_else(|_| Err(timed_out()));
+        let opened = timeout(request.deadline, open)
+            .await
+            .unwrap_or_else(|_| Err(timed_out()));
         drop(opening);
         match opened {
             Ok(opened) => {
                 let origin = incoming.accept();
                 let retirement_reason = Arc::new(OnceLock::new());
-                let _retiring =
-                    access.request.protocol.is_some_and(Protocol::tracks_transactions).then(|| {
+                let _retiring = access
+                    .request
+                    .protocol
+                    .is_some_and(Protocol::tracks_transactions)
+                    .then(|| {
                         let triggers = RetirementTriggers::new(&self, &opened, access, None);
                         let task = request_retirement(
                             triggers,

@@ -47,19 +47,36 @@ impl SessionLimiter {
         caller: IpAddr,
     ) -> Result<SessionPermit, SessionLimitError> {
         let (holder, quota) = match tenant {
-            Tenant::Customer(_) => ("this customer", usize::try_from(quota).unwrap_or(usize::MAX)),
+            Tenant::Customer(_) => (
+                "this customer",
+                usize::try_from(quota).unwrap_or(usize::MAX),
+            ),
             Tenant::Group(_) => ("this group", usize::MAX),
         };
-        let full = |holder, held| SessionLimitError::Share { holder, held, limit: self.max_sessions };
-        let tenant = self.tenants.try_acquire_up_to(tenant, quota).map_err(|held| match held >= quota {
-            true => QuotaExceeded { quota: Quota::Sessions, limit: quota as u64 }.into(),
-            false => full(holder, held),
-        })?;
+        let full = |holder, held| SessionLimitError::Share {
+            holder,
+            held,
+            limit: self.max_sessions,
+        };
+        let tenant = self
+            .tenants
+            .try_acquire_up_to(tenant, quota)
+            .map_err(|held| match held >= quota {
+                true => QuotaExceeded {
+                    quota: Quota::Sessions,
+                    limit: quota as u64,
+                }
+                .into(),
+                false => full(holder, held),
+            })?;
         let caller = self
             .callers
             .try_acquire(client_source_address(caller))
             .map_err(|held| full("this source address", held))?;
-        Ok(SessionPermit { _tenant: tenant, _caller: caller })
+        Ok(SessionPermit {
+            _tenant: tenant,
+            _caller: caller,
+        })
     }
 }
 
@@ -71,7 +88,11 @@ pub(super) enum SessionLimitError {
         "session limit reached: {holder} is using {held} of this gateway's {limit} session slots, and the rest \
          are reserved for others"
     )]
-    Share { holder: &'static str, held: usize, limit: usize },
+    Share {
+        holder: &'static str,
+        held: usize,
+        limit: usize,
+    },
 }
 
 #[cfg(test)]
@@ -84,12 +105,21 @@ mod tests {
     fn one_source_or_group_cannot_take_all_sessions() {
         let limiter = SessionLimiter::new(100);
         let group = |number| Tenant::Group(GroupId::from_random(number));
-        let take = |number, last| limiter.try_acquire(group(number), 25, IpAddr::from([10, 0, 0, last]));
+        let take =
+            |number, last| limiter.try_acquire(group(number), 25, IpAddr::from([10, 0, 0, last]));
         let greedy: Vec<_> = std::iter::from_fn(|| take(1, 1).ok()).collect();
         assert_eq!(greedy.len(), 80);
         let message = take(2, 1).unwrap_err().to_string();
-        assert!(message.contains("this source address is using 80 of this gateway's 100"), "{message}");
-        assert!(take(1, 2).unwrap_err().to_string().contains("this group is using 80"));
+        assert!(
+            message.contains("this source address is using 80 of this gateway's 100"),
+            "{message}"
+        );
+        assert!(
+            take(1, 2)
+                .unwrap_err()
+                .to_string()
+                .contains("this group is using 80")
+        );
         take(2, 2).unwrap();
         drop(greedy);
         take(1, 1).unwrap();
@@ -99,11 +129,16 @@ mod tests {
     fn customer_is_held_to_its_quota_from_any_address() {
         let limiter = SessionLimiter::new(100);
         let customer = |number| Tenant::Customer(CustomerId::from_random(number));
-        let take = |number, last| limiter.try_acquire(customer(number), 25, IpAddr::from([10, 0, 0, last]));
+        let take = |number, last| {
+            limiter.try_acquire(customer(number), 25, IpAddr::from([10, 0, 0, last]))
+        };
         let greedy: Vec<_> = (0..100).filter_map(|last| take(1, last).ok()).collect();
         assert_eq!(greedy.len(), 25);
         assert!(
-            take(1, 200).unwrap_err().to_string().starts_with("quota `sessions` exceeded: the limit is 25 ")
+            take(1, 200)
+                .unwrap_err()
+                .to_string()
+                .starts_with("quota `sessions` exceeded: the limit is 25 ")
         );
         take(2, 1).unwrap();
     }

@@ -29,7 +29,10 @@ impl DispatchFixture {
     fn with_agent_wait_timeout(agent_wait_timeout: Duration) -> Self {
         let registry = Registry::default();
         let sessions = SessionLog::default();
-        let limits = DispatchLimits { agent_wait_timeout, ..Default::default() };
+        let limits = DispatchLimits {
+            agent_wait_timeout,
+            ..Default::default()
+        };
         let dispatcher = Dispatcher::new(
             registry.clone(),
             Default::default(),
@@ -37,7 +40,11 @@ impl DispatchFixture {
             limits,
             Default::default(),
         );
-        Self { registry, sessions, dispatcher }
+        Self {
+            registry,
+            sessions,
+            dispatcher,
+        }
     }
 
     /// Creates a group with the resource `db`, and one agent for each session handler.
@@ -57,13 +64,20 @@ impl DispatchFixture {
         let (client, accepted) = tcp_pair().await;
         let meters = SessionMeters::for_group("site".into());
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(accepted, loopback_access(&self.dispatcher, from, ""), meters);
+        self.dispatcher.spawn_tcp_session(
+            accepted,
+            loopback_access(&self.dispatcher, from, ""),
+            meters,
+        );
         client
     }
 
     /// Waits for the first session to end, and returns its record.
     async fn first_record(&self) -> SessionRecord {
-        wait_until("the session ends", || self.sessions.open_session_count() == 0).await;
+        wait_until("the session ends", || {
+            self.sessions.open_session_count() == 0
+        })
+        .await;
         self.sessions.get(1).unwrap()
     }
 }
@@ -77,17 +91,35 @@ async fn round_trip(mut caller: TcpStream, text: &str) -> std::io::Result<String
 }
 
 fn attempt_results(record: &SessionRecord) -> Vec<&'static str> {
-    record.attempts.iter().map(|attempt| attempt.result).collect()
+    record
+        .attempts
+        .iter()
+        .map(|attempt| attempt.result)
+        .collect()
 }
 
 #[tokio::test]
 async fn session_is_proxied_and_recorded() {
     let (fixture, _members) = DispatchFixture::with_agents(&[echo_handler]).await;
-    assert_eq!(round_trip(fixture.connect_caller().await, "hello").await.unwrap(), "hello");
+    assert_eq!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .unwrap(),
+        "hello"
+    );
     let record = fixture.first_record().await;
-    assert_eq!((record.outcome, record.bytes_up, record.bytes_down), (SessionOutcome::Closed, 5, 5));
-    assert_eq!((record.member, record.member_name.as_str()), (Some(test_agent_id(1)), "a1"));
-    assert_eq!((record.attempts[0].rule.as_str(), attempt_results(&record)), ("only_candidate", vec!["ok"]));
+    assert_eq!(
+        (record.outcome, record.bytes_up, record.bytes_down),
+        (SessionOutcome::Closed, 5, 5)
+    );
+    assert_eq!(
+        (record.member, record.member_name.as_str()),
+        (Some(test_agent_id(1)), "a1")
+    );
+    assert_eq!(
+        (record.attempts[0].rule.as_str(), attempt_results(&record)),
+        ("only_candidate", vec!["ok"])
+    );
     assert_eq!(fixture.registry.own_usage(test_group_id()), BTreeMap::new());
 }
 
@@ -104,7 +136,12 @@ async fn retry_replays_early_data() {
     let (fixture, _members) =
         DispatchFixture::with_agents(&[reject_as_busy, reject_as_busy, echo_handler]).await;
     // Whichever agent is tried first, at most two reject the session.
-    assert_eq!(round_trip(fixture.connect_caller().await, "first words").await.unwrap(), "first words");
+    assert_eq!(
+        round_trip(fixture.connect_caller().await, "first words")
+            .await
+            .unwrap(),
+        "first words"
+    );
     let record = fixture.first_record().await;
     assert_eq!(record.outcome, SessionOutcome::Closed);
     assert_eq!(record.member, Some(test_agent_id(3)));
@@ -113,13 +150,23 @@ async fn retry_replays_early_data() {
 
 #[tokio::test]
 async fn caller_is_reset_after_three_attempts() {
-    let (fixture, _members) =
-        DispatchFixture::with_agents(&[reject_as_busy, reject_as_busy, reject_as_busy, reject_as_busy]).await;
-    let error = round_trip(fixture.connect_caller().await, "hello").await.unwrap_err();
+    let (fixture, _members) = DispatchFixture::with_agents(&[
+        reject_as_busy,
+        reject_as_busy,
+        reject_as_busy,
+        reject_as_busy,
+    ])
+    .await;
+    let error = round_trip(fixture.connect_caller().await, "hello")
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     let record = fixture.first_record().await;
     assert_eq!(attempt_results(&record), ["busy", "busy", "busy"]);
-    let one_by_one = record.attempts.windows(2).all(|two| two[1].after >= two[0].after + two[0].took);
+    let one_by_one = record
+        .attempts
+        .windows(2)
+        .all(|two| two[1].after >= two[0].after + two[0].took);
     assert!(one_by_one, "{:?}", record.attempts);
     assert_eq!(record.outcome.as_str(), "busy");
 }
@@ -131,8 +178,15 @@ fn reject_as_denied(incoming: IncomingSession) {
 #[tokio::test]
 async fn failed_session_records_agent_name() {
     let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_denied]).await;
-    assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
-    assert_eq!(fixture.first_record().await.detail, "access denied by agent a1: by the site's rules");
+    assert!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        fixture.first_record().await.detail,
+        "access denied by agent a1: by the site's rules"
+    );
 }
 
 #[tokio::test]
@@ -140,15 +194,28 @@ async fn only_authenticated_callers_learn_the_agent_name() {
     let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_denied]).await;
     for (caller, agent) in [("etl", "agent a1"), ("", "the agent")] {
         let access = loopback_access(&fixture.dispatcher, ([127, 0, 0, 1], 1).into(), caller);
-        let failed = fixture.dispatcher.open_session(access, SessionPurpose::Plain).await.err().unwrap();
-        assert_eq!(failed.detail, format!("access denied by {agent}: by the site's rules"));
+        let failed = fixture
+            .dispatcher
+            .open_session(access, SessionPurpose::Plain)
+            .await
+            .err()
+            .unwrap();
+        assert_eq!(
+            failed.detail,
+            format!("access denied by {agent}: by the site's rules")
+        );
     }
 }
 
 #[tokio::test]
 async fn denied_session_is_not_retried() {
-    let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_denied, reject_as_denied]).await;
-    assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
+    let (fixture, _members) =
+        DispatchFixture::with_agents(&[reject_as_denied, reject_as_denied]).await;
+    assert!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .is_err()
+    );
     assert_eq!(attempt_results(&fixture.first_record().await), ["denied"]);
 }
 
@@ -159,14 +226,29 @@ fn reject_with_unknown_code(incoming: IncomingSession) {
 
 #[tokio::test]
 async fn unknown_result_code_is_retried() {
-    let (fixture, _members) =
-        DispatchFixture::with_agents(&[reject_with_unknown_code, reject_with_unknown_code, echo_handler])
-            .await;
-    assert_eq!(round_trip(fixture.connect_caller().await, "hello").await.unwrap(), "hello");
+    let (fixture, _members) = DispatchFixture::with_agents(&[
+        reject_with_unknown_code,
+        reject_with_unknown_code,
+        echo_handler,
+    ])
+    .await;
+    assert_eq!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .unwrap(),
+        "hello"
+    );
     let (fixture, _members) = DispatchFixture::with_agents(&[reject_with_unknown_code]).await;
-    assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
+    assert!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .is_err()
+    );
     let record = fixture.first_record().await;
-    assert_eq!((record.outcome.as_str(), attempt_results(&record)), ("other", vec!["other"]));
+    assert_eq!(
+        (record.outcome.as_str(), attempt_results(&record)),
+        ("other", vec!["other"])
+    );
     assert!(record.detail.contains("code 200"), "{}", record.detail);
 }
 
@@ -186,7 +268,10 @@ async fn tunnel_loss_with_data_in_flight_is_not_retried() {
     let (fixture, members) = DispatchFixture::with_agents(&[never_respond]).await;
     let mut caller = fixture.connect_caller().await;
     caller.write_all(b"pay 100").await.unwrap();
-    wait_until("the open request arrives", || members[0].agent_end.stats().sessions == 1).await;
+    wait_until("the open request arrives", || {
+        members[0].agent_end.stats().sessions == 1
+    })
+    .await;
     sleep(Duration::from_millis(50)).await;
     let second = connect_agent(&fixture.registry, 2, echo_handler).await;
     group_at(2, &[1, 2], &["db"]).report(&fixture.registry, &second.tunnel);
@@ -195,21 +280,30 @@ async fn tunnel_loss_with_data_in_flight_is_not_retried() {
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     let record = fixture.first_record().await;
     assert_eq!(attempt_results(&record), ["tunnel_lost"]);
-    assert_eq!((record.member, record.member_name.as_str()), (Some(test_agent_id(1)), "a1"));
+    assert_eq!(
+        (record.member, record.member_name.as_str()),
+        (Some(test_agent_id(1)), "a1")
+    );
 }
 
 #[tokio::test]
 async fn tunnel_loss_before_any_data_is_retried() {
     let (fixture, members) = DispatchFixture::with_agents(&[never_respond]).await;
     let caller = fixture.connect_caller().await;
-    wait_until("the open request arrives", || members[0].agent_end.stats().sessions == 1).await;
+    wait_until("the open request arrives", || {
+        members[0].agent_end.stats().sessions == 1
+    })
+    .await;
     let second = connect_agent(&fixture.registry, 2, echo_handler).await;
     for member in [&members[0], &second] {
         group_at(1, &[1, 2], &["db"]).report(&fixture.registry, &member.tunnel);
     }
     members[0].agent_end.close(CloseReason::Shutdown, "killed");
     assert_eq!(round_trip(caller, "hello").await.unwrap(), "hello");
-    assert_eq!(attempt_results(&fixture.first_record().await), ["tunnel_lost", "ok"]);
+    assert_eq!(
+        attempt_results(&fixture.first_record().await),
+        ["tunnel_lost", "ok"]
+    );
 }
 
 #[tokio::test]
@@ -219,8 +313,14 @@ async fn closed_tunnel_resets_caller() {
     caller.write_all(b"x").await.unwrap();
     caller.read_u8().await.unwrap();
     members[0].agent_end.close(CloseReason::Shutdown, "killed");
-    assert_eq!(caller.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-    assert_eq!(fixture.first_record().await.outcome, SessionOutcome::Reset(ResetReason::TunnelLost));
+    assert_eq!(
+        caller.read_u8().await.unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionReset
+    );
+    assert_eq!(
+        fixture.first_record().await.outcome,
+        SessionOutcome::Reset(ResetReason::TunnelLost)
+    );
 }
 
 #[tokio::test]
@@ -238,15 +338,30 @@ async fn caller_waits_for_agent_to_connect() {
 #[tokio::test]
 async fn caller_is_reset_without_agent_or_resource() {
     let fixture = DispatchFixture::new();
-    assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
-    assert_eq!(fixture.first_record().await.outcome.as_str(), "no_agent_available");
+    assert!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        fixture.first_record().await.outcome.as_str(),
+        "no_agent_available"
+    );
     // A connected agent settles that there is no such resource, so the caller does not wait for another.
     let fixture = DispatchFixture::with_agent_wait_timeout(Duration::from_secs(3_600));
     let member = connect_agent(&fixture.registry, 1, echo_handler).await;
     group_at(1, &[1], &["other"]).report(&fixture.registry, &member.tunnel);
     let response = round_trip(fixture.connect_caller().await, "hello");
-    assert!(tokio::time::timeout(Duration::from_secs(60), response).await.unwrap().is_err());
-    assert_eq!(fixture.first_record().await.outcome.as_str(), "unknown_resource");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(60), response)
+            .await
+            .unwrap()
+            .is_err()
+    );
+    assert_eq!(
+        fixture.first_record().await.outcome.as_str(),
+        "unknown_resource"
+    );
 }
 
 fn reject_as_refused(incoming: IncomingSession) {
@@ -255,32 +370,62 @@ fn reject_as_refused(incoming: IncomingSession) {
 
 #[tokio::test]
 async fn target_failure_on_all_agents_ejects_none() {
-    let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_refused, reject_as_refused]).await;
+    let (fixture, _members) =
+        DispatchFixture::with_agents(&[reject_as_refused, reject_as_refused]).await;
     for _ in 0..20 {
-        assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
+        assert!(
+            round_trip(fixture.connect_caller().await, "hello")
+                .await
+                .is_err()
+        );
     }
-    wait_until("all sessions end", || fixture.sessions.open_session_count() == 0).await;
-    let (records, _) = fixture.sessions.list(&SessionFilter { ended: true, limit: 99, ..Default::default() });
-    let candidates = records.iter().flat_map(|record| &record.attempts[0].candidates);
+    wait_until("all sessions end", || {
+        fixture.sessions.open_session_count() == 0
+    })
+    .await;
+    let (records, _) = fixture.sessions.list(&SessionFilter {
+        ended: true,
+        limit: 99,
+        ..Default::default()
+    });
+    let candidates = records
+        .iter()
+        .flat_map(|record| &record.attempts[0].candidates);
     assert!(
-        candidates.clone().count() == 40 && candidates.clone().all(|candidate| candidate.excluded.is_none())
+        candidates.clone().count() == 40
+            && candidates
+                .clone()
+                .all(|candidate| candidate.excluded.is_none())
     );
-    assert!(records.iter().all(|record| attempt_results(record) == ["refused", "refused"]));
+    assert!(
+        records
+            .iter()
+            .all(|record| attempt_results(record) == ["refused", "refused"])
+    );
 }
 
 #[tokio::test]
 async fn agent_with_bad_path_is_excluded_only_for_that_resource() {
-    let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_refused, echo_handler]).await;
+    let (fixture, _members) =
+        DispatchFixture::with_agents(&[reject_as_refused, echo_handler]).await;
     let mut excluded = false;
     for _ in 0..200 {
         assert_eq!(
-            round_trip(fixture.connect_caller().await, "hello").await.unwrap(),
+            round_trip(fixture.connect_caller().await, "hello")
+                .await
+                .unwrap(),
             "hello",
             "the retry hides the failure"
         );
-        wait_until("the session ends", || fixture.sessions.open_session_count() == 0).await;
-        let (records, _) =
-            fixture.sessions.list(&SessionFilter { ended: true, limit: 1, ..Default::default() });
+        wait_until("the session ends", || {
+            fixture.sessions.open_session_count() == 0
+        })
+        .await;
+        let (records, _) = fixture.sessions.list(&SessionFilter {
+            ended: true,
+            limit: 1,
+            ..Default::default()
+        });
         let out = |record: &SessionRecord| {
             let first = &record.attempts[0].candidates[0];
             first.excluded == Some(warren_core::balance::Exclusion::Unreachable)
@@ -291,14 +436,24 @@ async fn agent_with_bad_path_is_excluded_only_for_that_resource() {
         }
     }
     assert!(excluded);
-    let ejected = fixture.registry.get_or_create_group(test_group_id()).ejected_agents(Instant::now());
-    assert_eq!(ejected, [], "other resources may still be reached through it");
+    let ejected = fixture
+        .registry
+        .get_or_create_group(test_group_id())
+        .ejected_agents(Instant::now());
+    assert_eq!(
+        ejected,
+        [],
+        "other resources may still be reached through it"
+    );
 }
 
 #[tokio::test]
 async fn caller_over_session_limit_is_reset() {
     let (fixture, _members) = DispatchFixture::with_agents(&[echo_handler]).await;
-    let limits = DispatchLimits { max_sessions: 1, ..Default::default() };
+    let limits = DispatchLimits {
+        max_sessions: 1,
+        ..Default::default()
+    };
     let fixture = DispatchFixture {
         dispatcher: Dispatcher::new(
             fixture.registry.clone(),
@@ -310,6 +465,13 @@ async fn caller_over_session_limit_is_reset() {
         ..fixture
     };
     let _first = fixture.connect_caller().await;
-    assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
-    assert_eq!(fixture.sessions.get(2).unwrap().outcome.as_str(), "session_limit");
+    assert!(
+        round_trip(fixture.connect_caller().await, "hello")
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        fixture.sessions.get(2).unwrap().outcome.as_str(),
+        "session_limit"
+    );
 }

@@ -60,7 +60,9 @@ pub(super) async fn pausable_accept_loop(
 ) {
     loop {
         let paused = async {
-            let _ = open.wait_for(|open| !open && cfg!(target_os = "linux")).await;
+            let _ = open
+                .wait_for(|open| !open && cfg!(target_os = "linux"))
+                .await;
             // Pausing would affect the other process too.
             listener::wait_until_exclusive().await;
         };
@@ -69,7 +71,10 @@ pub(super) async fn pausable_accept_loop(
             () = paused => {}
         }
         let address = listener.local_addr().ok().map(tracing::field::display);
-        info!(address, "listener paused because no agent can reach the target");
+        info!(
+            address,
+            "listener paused because no agent can reach the target"
+        );
         let resumed = tokio::select! {
             resumed = pause_listener(listener, &mut open, &on_listen) => resumed,
             () = stop.cancelled() => return,
@@ -80,7 +85,11 @@ pub(super) async fn pausable_accept_loop(
             Ok(listener) => listener,
             Err(error) => {
                 on_listen(Some(format!("failed to listen again: {error}")));
-                return warn!(address, error = &error as &dyn Error, "failed to resume listener");
+                return warn!(
+                    address,
+                    error = &error as &dyn Error,
+                    "failed to resume listener"
+                );
             }
         };
         on_listen(None);
@@ -100,7 +109,9 @@ async fn pause_listener(
     socket.shutdown(Shutdown::Read)?;
     // Otherwise, another process could bind the port and receive its callers.
     socket.set_reuse_address(false)?;
-    open.wait_for(|open| *open).await.map_err(io::Error::other)?;
+    open.wait_for(|open| *open)
+        .await
+        .map_err(io::Error::other)?;
     // After a hot restart, nothing would accept the connections.
     listener::wait_until_exclusive().await;
     let mut logged = false;
@@ -111,7 +122,10 @@ async fn pause_listener(
             Err(error) => {
                 if !std::mem::replace(&mut logged, true) {
                     on_listen(Some(format!("failed to listen again: {error}")));
-                    warn!(error = &error as &dyn Error, "failed to resume listening; retrying");
+                    warn!(
+                        error = &error as &dyn Error,
+                        "failed to resume listening; retrying"
+                    );
                 }
                 sleep(ERROR_RETRY_DELAY).await;
             }

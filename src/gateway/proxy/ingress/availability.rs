@@ -86,13 +86,20 @@ async fn check_groups(
             continue;
         }
         let no_agent_since = last.map(|last| last.no_agent_since).unwrap_or_default();
-        let mut checks = GroupPortCheck { version, refusing: 0, no_agent_since: BTreeMap::new() };
+        let mut checks = GroupPortCheck {
+            version,
+            refusing: 0,
+            no_agent_since: BTreeMap::new(),
+        };
         for key in keys {
             checked += 1;
             if checked % PORTS_PER_YIELD == 0 {
                 yield_now().await;
             }
-            let since = no_agent_since.get(&key.resource).copied().unwrap_or_else(Instant::now);
+            let since = no_agent_since
+                .get(&key.resource)
+                .copied()
+                .unwrap_or_else(Instant::now);
             checks.update_listener(ingress, &group, key, since);
         }
         after.insert(id, checks);
@@ -114,7 +121,9 @@ impl GroupPortCheck {
         let is_unavailable = match availability {
             ResourceAvailability::Available => false,
             // A peer gateway may have agents that reach the target.
-            ResourceAvailability::Down { everywhere } => ingress.dispatcher.is_standalone() || everywhere,
+            ResourceAvailability::Down { everywhere } => {
+                ingress.dispatcher.is_standalone() || everywhere
+            }
             ResourceAvailability::NoAgent => {
                 self.no_agent_since.insert(key.resource.clone(), since);
                 ingress.dispatcher.is_standalone()
@@ -122,8 +131,12 @@ impl GroupPortCheck {
             }
         };
         let view = group.view();
-        let resource = view.as_ref().and_then(|view| view.resources.get(&key.resource));
-        let when_down = resource.map(|known| known.resource.when_down).unwrap_or_default();
+        let resource = view
+            .as_ref()
+            .and_then(|view| view.resources.get(&key.resource));
+        let when_down = resource
+            .map(|known| known.resource.when_down)
+            .unwrap_or_default();
         let listen = ingress.listeners.lock().get(key).map(|entry| entry.address);
         let is_closed = resource.is_some_and(|known| {
             known.resource.is_port_closed()
@@ -131,17 +144,25 @@ impl GroupPortCheck {
         });
         // These callers get an error in their own protocol instead.
         let reports_errors = resource.is_some_and(|known| known.resource.protocol().is_some());
-        let open = !is_closed && (!is_unavailable || reports_errors || when_down == WhenDown::Accept);
+        let open =
+            !is_closed && (!is_unavailable || reports_errors || when_down == WhenDown::Accept);
         self.refusing += u32::from(!open);
         let changed = ingress.listeners.lock().get(key).is_some_and(|entry| {
-            entry.accepting.send_if_modified(|was| std::mem::replace(was, open) != open)
+            entry
+                .accepting
+                .send_if_modified(|was| std::mem::replace(was, open) != open)
         });
         // The kernel refuses these connections, so one record has to stand for all of them.
         if changed && !open && !is_closed && cfg!(target_os = "linux") {
             let detail = "no agent can reach the target, so the resource's port started refusing connections; \
                           those connections are not listed individually";
             let nobody = ([0; 4], 0).into();
-            ingress.dispatcher.sessions().record_rejection(Some(key), nobody, "port_closed", detail);
+            ingress.dispatcher.sessions().record_rejection(
+                Some(key),
+                nobody,
+                "port_closed",
+                detail,
+            );
         }
     }
 }

@@ -17,9 +17,13 @@ const DEAD_CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// # Errors
 /// Fails if the text has another form.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, IngressError> {
-    let named = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
+    let named = text
+        .strip_prefix("localhost:")
+        .map(|port| format!("127.0.0.1:{port}"));
     let parsed = named.as_deref().unwrap_or(text).parse::<SocketAddr>();
-    let mut address = parsed.map_err(|_| IngressError::InvalidAddress { text: text.to_owned() })?;
+    let mut address = parsed.map_err(|_| IngressError::InvalidAddress {
+        text: text.to_owned(),
+    })?;
     address.set_ip(address.ip().to_canonical());
     Ok(address)
 }
@@ -30,8 +34,10 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, IngressError> {
 ///
 /// Fails if the address is in use, is not local, or cannot be bound for another reason.
 pub fn bind(address: SocketAddr) -> Result<Listener, IngressError> {
-    open_listener("main", address, |socket| socket.set_tcp_keepalive(&keepalive(DEAD_CLIENT_TIMEOUT)))
-        .map_err(|source| bind_error(address, source))
+    open_listener("main", address, |socket| {
+        socket.set_tcp_keepalive(&keepalive(DEAD_CLIENT_TIMEOUT))
+    })
+    .map_err(|source| bind_error(address, source))
 }
 
 /// Like [`bind`], for a resource's port. Accepted sockets send a reset when they close, even if this process
@@ -43,7 +49,11 @@ pub(super) fn bind_resource_port(
 ) -> Result<Listener, IngressError> {
     let options = |socket: &Socket| {
         socket.set_tcp_keepalive(&keepalive(dead_peer_timeout))?;
-        if RESETS_WHEN_KILLED { socket.set_linger(Some(Duration::ZERO)) } else { Ok(()) }
+        if RESETS_WHEN_KILLED {
+            socket.set_linger(Some(Duration::ZERO))
+        } else {
+            Ok(())
+        }
     };
     open_listener("resource", address, options).map_err(|source| bind_error(address, source))
 }
@@ -58,7 +68,10 @@ fn bind_error(address: SocketAddr, source: io::Error) -> IngressError {
 
 pub(super) fn local_address(listener: &Listener) -> Result<SocketAddr, IngressError> {
     let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
-    listener.local_addr().map_err(|source| IngressError::Bind { address: unknown, source })
+    listener.local_addr().map_err(|source| IngressError::Bind {
+        address: unknown,
+        source,
+    })
 }
 
 fn open_listener(
@@ -90,15 +103,25 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_socket_inherits_listener_options() {
-        let listener = bind_resource_port("127.0.0.1:0".parse().unwrap(), Duration::from_secs(900)).unwrap();
+        let listener =
+            bind_resource_port("127.0.0.1:0".parse().unwrap(), Duration::from_secs(900)).unwrap();
         let address = local_address(&listener).unwrap();
         let (_near, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         let (accepted, _) = accepted.unwrap();
         let socket = SockRef::from(&accepted);
         assert!(accepted.nodelay().unwrap() && socket.keepalive().unwrap());
-        assert_eq!(socket.linger().unwrap(), RESETS_WHEN_KILLED.then_some(Duration::ZERO));
-        assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(60));
-        assert_eq!(socket.tcp_keepalive_interval().unwrap(), Duration::from_secs(60));
+        assert_eq!(
+            socket.linger().unwrap(),
+            RESETS_WHEN_KILLED.then_some(Duration::ZERO)
+        );
+        assert_eq!(
+            socket.tcp_keepalive_time().unwrap(),
+            Duration::from_secs(60)
+        );
+        assert_eq!(
+            socket.tcp_keepalive_interval().unwrap(),
+            Duration::from_secs(60)
+        );
         assert_eq!(socket.tcp_keepalive_retries().unwrap(), 14);
     }
 }

@@ -88,11 +88,20 @@ struct LeasedPort {
 
 impl DedicatedPorts {
     pub(super) fn new(config: &IngressConfig) -> Self {
-        let IngressConfig { host, dedicated_ports: range, dedicated_port_quarantine: quarantine, .. } =
-            *config;
+        let IngressConfig {
+            host,
+            dedicated_ports: range,
+            dedicated_port_quarantine: quarantine,
+            ..
+        } = *config;
         let allocator = PortAllocator::new(range, quarantine.as_secs(), 0);
-        let state =
-            DedicatedState { range, host, allocator, versions: BTreeMap::new(), leased: BTreeMap::new() };
+        let state = DedicatedState {
+            range,
+            host,
+            allocator,
+            versions: BTreeMap::new(),
+            leased: BTreeMap::new(),
+        };
         Self {
             range,
             quarantine,
@@ -112,14 +121,26 @@ impl Drop for LeasedPort {
 impl DedicatedState {
     /// Applies a record from the store, unless a later change of its port is already known.
     fn apply(&mut self, record: &PortRecord) {
-        let DedicatedPort { port, group, resource } = record.port.clone();
+        let DedicatedPort {
+            port,
+            group,
+            resource,
+        } = record.port.clone();
         if self.version(port) >= Some(record.version) {
             return;
         }
         self.versions.insert(port, record.version);
-        let key = ResourceKey { group, resource: resource.clone() };
+        let key = ResourceKey {
+            group,
+            resource: resource.clone(),
+        };
         // The store releases a resource's dedicated ports when its type changes, so the type does not matter here.
-        let owner = PortOwner { tenant: record.tenant, group, resource, resource_type: ResourceType::Tcp };
+        let owner = PortOwner {
+            tenant: record.tenant,
+            group,
+            resource,
+            resource_type: ResourceType::Tcp,
+        };
         let caller = match &record.holder {
             PortHolder::Caller(caller) => caller,
             PortHolder::Released { at_s } => {
@@ -133,8 +154,15 @@ impl DedicatedState {
             Some(lease) => lease.set_expiry(caller.expires_s),
             None => {
                 let lease = Arc::new(PortLease::new(key, caller));
-                self.leased
-                    .insert(port, LeasedPort { lease, owner, listening: None, may_have_sessions: false });
+                self.leased.insert(
+                    port,
+                    LeasedPort {
+                        lease,
+                        owner,
+                        listening: None,
+                        may_have_sessions: false,
+                    },
+                );
             }
         }
     }
@@ -155,11 +183,14 @@ impl IngressInner {
     fn bind_leased_ports(self: &Arc<Self>, state: &mut DedicatedState) {
         let now_s = now_s();
         let now = Instant::now();
-        let Some(suspension) = self.dedicated.suspension.get() else { return };
+        let Some(suspension) = self.dedicated.suspension.get() else {
+            return;
+        };
         for (port, leased) in &mut state.leased {
             let address = SocketAddr::new(self.host, *port);
             // The request that has reserved a port brings its own listener.
-            let is_settled = leased.listening.is_some() || self.reserved.lock().contains_key(&address);
+            let is_settled =
+                leased.listening.is_some() || self.reserved.lock().contains_key(&address);
             if is_settled || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
                 continue;
             }
@@ -170,7 +201,11 @@ impl IngressInner {
                 Ok(listener) => self.listen_for_lease(leased, listener),
                 Err(error) => {
                     count_dedicated_port_event(DedicatedPortEvent::BindFailed);
-                    sampled!(warn, error = &error as &dyn Error, "failed to bind dedicated port, retrying");
+                    sampled!(
+                        warn,
+                        error = &error as &dyn Error,
+                        "failed to bind dedicated port, retrying"
+                    );
                 }
             }
         }
@@ -185,21 +220,37 @@ impl IngressInner {
         *lease.protocol.lock() = self.dispatcher.protocol(&lease.key);
         self.tasks.spawn(async move {
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
-            accept_loop(&listener, |socket, from| inner.accept_if_current(socket, from, &lease), pool, &stop)
-                .await;
+            accept_loop(
+                &listener,
+                |socket, from| inner.accept_if_current(socket, from, &lease),
+                pool,
+                &stop,
+            )
+            .await;
         });
     }
 
     /// Serves a connection once it is certain that the port still belongs to this lease.
-    fn accept_if_current(self: &Arc<Self>, socket: TcpStream, from: SocketAddr, lease: &Arc<PortLease>) {
+    fn accept_if_current(
+        self: &Arc<Self>,
+        socket: TcpStream,
+        from: SocketAddr,
+        lease: &Arc<PortLease>,
+    ) {
         let protocol = self.dispatcher.protocol(&lease.key);
         // If the protocol differs, only a later read shows whether the lease is from before or after the change.
         let is_same_protocol = protocol == *lease.protocol.lock();
         if is_same_protocol && self.is_port_table_fresh(MAX_STALENESS) {
             return self.accept_for_lease(socket, from, lease.clone(), protocol);
         }
-        let max_age = if is_same_protocol { MAX_STALENESS } else { Duration::ZERO };
-        let Some(callers) = self.logins.get() else { return };
+        let max_age = if is_same_protocol {
+            MAX_STALENESS
+        } else {
+            Duration::ZERO
+        };
+        let Some(callers) = self.logins.get() else {
+            return;
+        };
         let inner = self.clone();
         let lease = lease.clone();
         let mut ticket = callers.admit_unauthenticated(from);
@@ -248,7 +299,11 @@ impl IngressInner {
 
 fn report_store_error(error: &StoreError) {
     count_dedicated_port_event(DedicatedPortEvent::StoreFailed);
-    sampled!(warn, error = error as &dyn Error, "failed to sync dedicated ports with the store");
+    sampled!(
+        warn,
+        error = error as &dyn Error,
+        "failed to sync dedicated ports with the store"
+    );
 }
 
 #[cfg(test)]
@@ -279,10 +334,15 @@ mod tests {
             creator: None,
             dedicated_port: Some(SourceAcl::Open),
         };
-        let holder = token
-            .map_or(PortHolder::Released { at_s: 1 }, |token| PortHolder::Caller(Box::new(caller(token))));
+        let holder = token.map_or(PortHolder::Released { at_s: 1 }, |token| {
+            PortHolder::Caller(Box::new(caller(token)))
+        });
         PortRecord {
-            port: DedicatedPort { port: PORT, group: test_group_id(), resource: name("db") },
+            port: DedicatedPort {
+                port: PORT,
+                group: test_group_id(),
+                resource: name("db"),
+            },
             holder,
             tenant: Tenant::Group(test_group_id()),
             version,
@@ -290,7 +350,9 @@ mod tests {
     }
 
     fn empty_state() -> DedicatedState {
-        DedicatedPorts::new(&GatewayConfig::default().ingress).state.into_inner()
+        DedicatedPorts::new(&GatewayConfig::default().ingress)
+            .state
+            .into_inner()
     }
 
     #[test]
@@ -320,9 +382,15 @@ mod tests {
             let mut state = empty_state();
             state.apply(&record(5, Some(2)));
             state.replace_all(&restored, 4);
-            assert!(state.leased.contains_key(&PORT), "the port was leased during the read");
+            assert!(
+                state.leased.contains_key(&PORT),
+                "the port was leased during the read"
+            );
             state.replace_all(&restored, 5);
-            assert!(state.leased.is_empty(), "the previous caller does not get the port back either");
+            assert!(
+                state.leased.is_empty(),
+                "the previous caller does not get the port back either"
+            );
             assert_eq!(state.allocator.counts()[1], ("quarantined", 1));
         }
     }

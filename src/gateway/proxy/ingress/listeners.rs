@@ -30,13 +30,27 @@ impl Ingress {
         let stale = listeners.extract_if(.., |key, listener| {
             key.group == group
                 && (self.wanted_address(config, &key.resource) != Some(listener.address)
-                    || config.resource_type(&key.resource).and_then(ResourceType::protocol)
+                    || config
+                        .resource_type(&key.resource)
+                        .and_then(ResourceType::protocol)
                         != listener.protocol)
         });
         let stale: Vec<_> = stale.collect();
         drop(listeners);
-        self.inner.closing.lock().retain(|accepting| !accepting.is_closed());
-        for (key, ResourceListener { address, stop, accepting, .. }) in stale {
+        self.inner
+            .closing
+            .lock()
+            .retain(|accepting| !accepting.is_closed());
+        for (
+            key,
+            ResourceListener {
+                address,
+                stop,
+                accepting,
+                ..
+            },
+        ) in stale
+        {
             stop.cancel();
             info!(%group, resource = %key.resource, %address, "resource listener stopped");
             self.inner.closing.lock().push(accepting);
@@ -46,12 +60,20 @@ impl Ingress {
     /// Starts a listener for each resource in `config` that has a port and no listener. An address that is in use is
     /// retried in the background.
     pub fn open_ports(&self, group: GroupId, config: &SignedConfig) {
-        for (name, known) in config.resources().filter(|(name, _)| self.address(group, name).is_none()) {
-            let Some(address) = self.wanted_address(config, name).filter(|_| !self.inner.stop.is_cancelled())
+        for (name, known) in config
+            .resources()
+            .filter(|(name, _)| self.address(group, name).is_none())
+        {
+            let Some(address) = self
+                .wanted_address(config, name)
+                .filter(|_| !self.inner.stop.is_cancelled())
             else {
                 continue;
             };
-            let key = ResourceKey { group, resource: name.clone() };
+            let key = ResourceKey {
+                group,
+                resource: name.clone(),
+            };
             let stop = self.inner.stop.child_token();
             let listener = ResourceListener {
                 address,
@@ -62,9 +84,9 @@ impl Ingress {
             };
             self.inner.listeners.lock().insert(key.clone(), listener);
             if self.inner.bind_listener(&key).is_err() {
-                self.inner
-                    .tasks
-                    .spawn(stop.run_until_cancelled_owned(self.inner.clone().retry_bind(key, address)));
+                self.inner.tasks.spawn(
+                    stop.run_until_cancelled_owned(self.inner.clone().retry_bind(key, address)),
+                );
             }
         }
     }
@@ -85,7 +107,12 @@ impl Ingress {
             drop(self.inner.bind_listener(&key));
         }
         if has_released_dedicated_ports {
-            self.inner.dispatcher.peers().port_sync().wait_until_fresh(Duration::ZERO).await;
+            self.inner
+                .dispatcher
+                .peers()
+                .port_sync()
+                .wait_until_fresh(Duration::ZERO)
+                .await;
         }
     }
 
@@ -98,7 +125,13 @@ impl Ingress {
 impl IngressInner {
     async fn wait_for_closing_sockets(&self) {
         let closing = self.closing.lock().clone();
-        drop(timeout(CLOSE_TIMEOUT, join_all(closing.iter().map(watch::Sender::closed))).await);
+        drop(
+            timeout(
+                CLOSE_TIMEOUT,
+                join_all(closing.iter().map(watch::Sender::closed)),
+            )
+            .await,
+        );
     }
 
     async fn retry_bind(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
@@ -109,7 +142,9 @@ impl IngressInner {
         }
         // The address may come from a resource that the same change has moved or deleted.
         self.wait_for_closing_sockets().await;
-        let Err(error) = self.bind_listener(&key) else { return };
+        let Err(error) = self.bind_listener(&key) else {
+            return;
+        };
         warn!(resource = %key.resource, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
         let mut backoff = Backoff::FAST;
         while self.bind_listener(&key).is_err() {
@@ -127,15 +162,19 @@ impl IngressInner {
         let reserved = self
             .reserved
             .lock()
-            .extract_if(listener.address..=listener.address, |_, (group, _)| *group == key.group)
+            .extract_if(listener.address..=listener.address, |_, (group, _)| {
+                *group == key.group
+            })
             .next();
         let socket = match reserved {
             Some((_, (_, socket))) => socket,
-            None => {
-                bind::bind_resource_port(listener.address, self.dead_peer_timeout).inspect_err(|error| {
-                    self.set_port_error(key, listener::is_exclusive().then(|| error.describe_for_status()))
-                })?
-            }
+            None => bind::bind_resource_port(listener.address, self.dead_peer_timeout)
+                .inspect_err(|error| {
+                    self.set_port_error(
+                        key,
+                        listener::is_exclusive().then(|| error.describe_for_status()),
+                    )
+                })?,
         };
         listener.is_bound = true;
         let stop = listener.stop.clone();

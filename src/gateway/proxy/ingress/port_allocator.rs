@@ -15,7 +15,9 @@ use std::{
 
 use warren_core::{config::ResourceType, id::Tenant};
 use warren_gateway_config::config::PortRange;
-use warren_store::{PortOwner, clock::format_timestamp, repository::dedicated_ports::MIN_REUSE_DELAY_S};
+use warren_store::{
+    PortOwner, clock::format_timestamp, repository::dedicated_ports::MIN_REUSE_DELAY_S,
+};
 
 use super::{IngressError, LeaseError};
 
@@ -52,7 +54,12 @@ pub(super) struct LeaseRequest {
 
 impl PortAllocator {
     pub(super) const fn new(range: PortRange, quarantine_s: u64, now_s: u64) -> Self {
-        Self { range, quarantine_s, now_s, uses: BTreeMap::new() }
+        Self {
+            range,
+            quarantine_s,
+            now_s,
+            uses: BTreeMap::new(),
+        }
     }
 
     pub(super) fn set(&mut self, address: SocketAddr, port_use: PortUse) {
@@ -60,19 +67,31 @@ impl PortAllocator {
     }
 
     pub(super) fn is_used(&self, address: SocketAddr) -> bool {
-        matches!(self.uses.get(&(address.port(), address.ip())), Some(PortUse::Active(_)))
+        matches!(
+            self.uses.get(&(address.port(), address.ip())),
+            Some(PortUse::Active(_))
+        )
     }
 
     /// Returns the port on `host` that `owner` had last, if it is in the range and free.
     pub(super) fn previous_port(&self, owner: &PortOwner, host: IpAddr) -> Option<u16> {
-        self.retired_by(owner, host).last().map(|(_, port)| *port).filter(|port| self.range.contains(*port))
+        self.retired_by(owner, host)
+            .last()
+            .map(|(_, port)| *port)
+            .filter(|port| self.range.contains(*port))
     }
 
     /// Returns the free ports on `host`: first those that were never used, then those retired longest ago.
     pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
-        let mut free: Vec<_> =
-            self.ports_from(random).filter(|port| !self.is_used((host, *port).into())).collect();
-        free.sort_by_cached_key(|port| self.overlapping((host, *port).into()).map(|(_, at_s)| at_s).max());
+        let mut free: Vec<_> = self
+            .ports_from(random)
+            .filter(|port| !self.is_used((host, *port).into()))
+            .collect();
+        free.sort_by_cached_key(|port| {
+            self.overlapping((host, *port).into())
+                .map(|(_, at_s)| at_s)
+                .max()
+        });
         free
     }
 
@@ -111,12 +130,23 @@ impl PortAllocator {
         skipped: &BTreeSet<u16>,
     ) -> Result<u16, LeaseError> {
         let is_available = |port: &u16| !request.reserved.contains(port) && !skipped.contains(port);
-        let is_free =
-            |port: &u16| self.uses.get(&(*port, host)).and_then(|used| self.charged_to(used)).is_none();
+        let is_free = |port: &u16| {
+            self.uses
+                .get(&(*port, host))
+                .and_then(|used| self.charged_to(used))
+                .is_none()
+        };
         // Reserved ports count as held, so that one large request cannot take the rest of the range.
         let reserved = request.reserved.iter().copied().filter(is_free).count();
-        let exceeded = self.exceeded_quota(request.owner.tenant, reserved).filter(|_| request.has_quota);
-        let free = match (self.ports_from(request.random).filter(is_free).find(is_available), exceeded) {
+        let exceeded = self
+            .exceeded_quota(request.owner.tenant, reserved)
+            .filter(|_| request.has_quota);
+        let free = match (
+            self.ports_from(request.random)
+                .filter(is_free)
+                .find(is_available),
+            exceeded,
+        ) {
             (None, _) => Err(LeaseError::Exhausted {
                 range: self.range,
                 quarantine: Duration::from_secs(self.quarantine_s),
@@ -128,23 +158,43 @@ impl PortAllocator {
             return free;
         }
         let own = self.retired_by(&request.owner, host).into_iter();
-        let rested =
-            own.filter(|(at_s, _)| self.is_quarantined(*at_s) && at_s + MIN_REUSE_DELAY_S <= self.now_s);
-        let choices: Vec<_> = rested.map(|(_, port)| port).filter(is_available).take(REUSE_CHOICES).collect();
-        usize::from(request.random).checked_rem(choices.len()).map_or(free, |index| Ok(choices[index]))
+        let rested = own.filter(|(at_s, _)| {
+            self.is_quarantined(*at_s) && at_s + MIN_REUSE_DELAY_S <= self.now_s
+        });
+        let choices: Vec<_> = rested
+            .map(|(_, port)| port)
+            .filter(is_available)
+            .take(REUSE_CHOICES)
+            .collect();
+        usize::from(request.random)
+            .checked_rem(choices.len())
+            .map_or(free, |index| Ok(choices[index]))
     }
 
     /// Returns the number of ports in each state, with the state's metric label.
     pub(super) fn counts(&self) -> [(&'static str, usize); 3] {
-        let leased = self.uses.values().filter(|used| matches!(used, PortUse::Active(_))).count();
+        let leased = self
+            .uses
+            .values()
+            .filter(|used| matches!(used, PortUse::Active(_)))
+            .count();
         let free = self.free_count();
-        [("leased", leased), ("quarantined", self.size() - free - leased), ("free", free)]
+        [
+            ("leased", leased),
+            ("quarantined", self.size() - free - leased),
+            ("free", free),
+        ]
     }
 
     /// Returns the number of ports that the tenant holds, if it may not have another after `pending` more.
     fn exceeded_quota(&self, tenant: Tenant, pending: usize) -> Option<usize> {
-        let held = self.uses.values().filter(|used| self.charged_to(used) == Some(tenant)).count();
-        (held + pending >= self.free_count().saturating_sub(pending) * HELD_PER_FREE_PORT).then_some(held)
+        let held = self
+            .uses
+            .values()
+            .filter(|used| self.charged_to(used) == Some(tenant))
+            .count();
+        (held + pending >= self.free_count().saturating_sub(pending) * HELD_PER_FREE_PORT)
+            .then_some(held)
     }
 
     /// Quarantined ports count too, or else repeatedly creating and deleting could quarantine every port.
@@ -156,7 +206,12 @@ impl PortAllocator {
     }
 
     fn free_count(&self) -> usize {
-        self.size().saturating_sub(self.uses.values().filter_map(|used| self.charged_to(used)).count())
+        self.size().saturating_sub(
+            self.uses
+                .values()
+                .filter_map(|used| self.charged_to(used))
+                .count(),
+        )
     }
 
     fn size(&self) -> usize {
@@ -176,12 +231,16 @@ impl PortAllocator {
 
     /// Returns when `owner` retired each of its ports on `host`, and which.
     fn retired_by(&self, owner: &PortOwner, host: IpAddr) -> BTreeSet<(u64, u16)> {
-        let own = self.uses.iter().filter_map(|((port, ip), used)| match used {
-            PortUse::Retired { owner: previous, at_s } if *ip == host && previous == owner => {
-                Some((*at_s, *port))
-            }
-            _ => None,
-        });
+        let own = self
+            .uses
+            .iter()
+            .filter_map(|((port, ip), used)| match used {
+                PortUse::Retired {
+                    owner: previous,
+                    at_s,
+                } if *ip == host && previous == owner => Some((*at_s, *port)),
+                _ => None,
+            });
         own.collect()
     }
 
@@ -235,7 +294,12 @@ mod tests {
     }
 
     fn request(customer: u64, random: u16) -> LeaseRequest {
-        LeaseRequest { owner: owner(customer, "db"), has_quota: true, reserved: BTreeSet::new(), random }
+        LeaseRequest {
+            owner: owner(customer, "db"),
+            has_quota: true,
+            reserved: BTreeSet::new(),
+            random,
+        }
     }
 
     fn lease(ports: &mut PortAllocator, customer: u64, random: u16) -> Result<u16, LeaseError> {
@@ -247,11 +311,18 @@ mod tests {
 
     #[test]
     fn retired_port_is_chosen_last_except_by_its_owner() {
-        let mut ports = allocator(5, &[retired(4, owner(1, "a"), 20), retired(5, owner(1, "b"), 10)], 30);
+        let mut ports = allocator(
+            5,
+            &[retired(4, owner(1, "a"), 20), retired(5, owner(1, "b"), 10)],
+            30,
+        );
         ports.set((HOST, 2).into(), PortUse::Active(owner(1, "c").tenant));
         assert_eq!(ports.candidate_ports(HOST, 2), [3, 1, 5, 4]);
         assert_eq!(ports.previous_port(&owner(1, "a"), HOST), Some(4));
-        let retyped = PortOwner { resource_type: ResourceType::Http, ..owner(1, "a") };
+        let retyped = PortOwner {
+            resource_type: ResourceType::Http,
+            ..owner(1, "a")
+        };
         assert_eq!(ports.previous_port(&retyped, HOST), None);
     }
 
@@ -274,14 +345,20 @@ mod tests {
         assert!(
             matches!(ports.check(&owner(2, "db"), ([0, 0, 0, 0], 5_432).into()), Err(IngressError::Quarantined { until, .. }) if until == end)
         );
-        ports.check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into()).unwrap();
-        allocator(100, &history, 10 + QUARANTINE_S).check(&owner(2, "db"), address).unwrap();
+        ports
+            .check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into())
+            .unwrap();
+        allocator(100, &history, 10 + QUARANTINE_S)
+            .check(&owner(2, "db"), address)
+            .unwrap();
     }
 
     #[test]
     fn port_that_received_tokens_never_becomes_a_tcp_port_of_its_tenant() {
-        let database =
-            PortOwner { resource_type: ResourceType::Login(LoginProtocol::Postgres), ..owner(1, "db") };
+        let database = PortOwner {
+            resource_type: ResourceType::Login(LoginProtocol::Postgres),
+            ..owner(1, "db")
+        };
         let ports = allocator(100, &[retired(7, database, 0)], 1_000 * QUARANTINE_S);
         assert!(matches!(
             ports.check(&owner(1, "db"), (HOST, 7).into()),
@@ -292,7 +369,9 @@ mod tests {
 
     #[test]
     fn quarantined_ports_count_toward_quota() {
-        let history: Vec<_> = (1..=8).map(|port| retired(port, owner(1, &format!("r{port}")), 0)).collect();
+        let history: Vec<_> = (1..=8)
+            .map(|port| retired(port, owner(1, &format!("r{port}")), 0))
+            .collect();
         let ports = allocator(10, &history, 1);
         assert!(matches!(
             ports.check(&owner(1, "db"), (HOST, 9).into()),
@@ -300,7 +379,9 @@ mod tests {
         ));
         ports.check(&owner(1, "r3"), (HOST, 3).into()).unwrap();
         ports.check(&owner(2, "db"), (HOST, 9).into()).unwrap();
-        allocator(10, &history, QUARANTINE_S).check(&owner(1, "db"), (HOST, 9).into()).unwrap();
+        allocator(10, &history, QUARANTINE_S)
+            .check(&owner(1, "db"), (HOST, 9).into())
+            .unwrap();
     }
 
     #[test]
@@ -323,18 +404,31 @@ mod tests {
     #[test]
     fn resource_reuses_its_own_dedicated_port_only_when_ports_are_scarce() {
         let mut ports = allocator(4, &[retired(1, owner(1, "db"), 0)], MIN_REUSE_DELAY_S);
-        assert_eq!([1, 2, 1].map(|customer| lease(&mut ports, customer, 0).unwrap()), [2, 3, 1]);
+        assert_eq!(
+            [1, 2, 1].map(|customer| lease(&mut ports, customer, 0).unwrap()),
+            [2, 3, 1]
+        );
     }
 
     #[test]
     fn one_customer_leaves_dedicated_ports_for_others() {
         let mut ports = allocator(100, &[], 0);
-        let large = LeaseRequest { reserved: (1..=80).collect(), ..request(1, 7) };
+        let large = LeaseRequest {
+            reserved: (1..=80).collect(),
+            ..request(1, 7)
+        };
         let refused = ports.choose_dedicated(&large, HOST, &BTreeSet::new());
-        assert!(matches!(refused, Err(LeaseError::QuotaExceeded { .. })), "{refused:?}");
-        let take_all = |customer| std::iter::from_fn(|| lease(&mut ports, customer, 7).ok()).count();
+        assert!(
+            matches!(refused, Err(LeaseError::QuotaExceeded { .. })),
+            "{refused:?}"
+        );
+        let take_all =
+            |customer| std::iter::from_fn(|| lease(&mut ports, customer, 7).ok()).count();
         assert_eq!([1, 2, 3].map(take_all), [80, 16, 4]);
-        assert!(matches!(lease(&mut ports, 4, 0), Err(LeaseError::Exhausted { .. })));
+        assert!(matches!(
+            lease(&mut ports, 4, 0),
+            Err(LeaseError::Exhausted { .. })
+        ));
     }
 
     #[test]
@@ -367,16 +461,28 @@ mod tests {
             }
             let port: u16 = rng.random_range(1..=40);
             if let Some(customer) = leased.remove(&port) {
-                ports
-                    .set((HOST, port).into(), PortUse::Retired { owner: owner(customer, "db"), at_s: now_s });
+                ports.set(
+                    (HOST, port).into(),
+                    PortUse::Retired {
+                        owner: owner(customer, "db"),
+                        at_s: now_s,
+                    },
+                );
                 released.insert(port, (customer, now_s));
             }
         }
-        assert!(moved > 100 && reused > 100, "moved {moved}, reused {reused}");
+        assert!(
+            moved > 100 && reused > 100,
+            "moved {moved}, reused {reused}"
+        );
         ports.now_s += QUARANTINE_S;
         assert_eq!(
             ports.counts(),
-            [("leased", leased.len()), ("quarantined", 0), ("free", 40 - leased.len())]
+            [
+                ("leased", leased.len()),
+                ("quarantined", 0),
+                ("free", 40 - leased.len())
+            ]
         );
     }
 }

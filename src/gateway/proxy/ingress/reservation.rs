@@ -53,7 +53,11 @@ pub struct PortBinder {
 
 impl PortPolicy {
     /// For a change that no user has asked for.
-    pub const AUTOMATIC: Self = Self { has_quota: true, is_rollback: false, is_required: false };
+    pub const AUTOMATIC: Self = Self {
+        has_quota: true,
+        is_rollback: false,
+        is_required: false,
+    };
 }
 
 impl Drop for Reservation {
@@ -70,11 +74,18 @@ impl Reservation {
         socket: Listener,
     ) -> Self {
         ingress.reserved.lock().insert(address, (group, socket));
-        Self { ingress: ingress.clone(), address }
+        Self {
+            ingress: ingress.clone(),
+            address,
+        }
     }
 
     pub(super) fn into_socket(self) -> Option<Listener> {
-        self.ingress.reserved.lock().remove(&self.address).map(|(_, socket)| socket)
+        self.ingress
+            .reserved
+            .lock()
+            .remove(&self.address)
+            .map(|(_, socket)| socket)
     }
 
     pub const fn address(&self) -> SocketAddr {
@@ -134,14 +145,18 @@ impl Ingress {
                 resource: name.clone(),
                 resource_type: new.resource.resource_type(),
             };
-            match binder.reserve(&owner, requested, policy.has_quota || policy.is_rollback || is_optional) {
+            match binder.reserve(
+                &owner,
+                requested,
+                policy.has_quota || policy.is_rollback || is_optional,
+            ) {
                 Ok(reservation) => {
                     Arc::make_mut(new).listen.port = reservation.address.port();
                     reservations.push(reservation);
                 }
-                Err(error @ (IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. }))
-                    if is_optional =>
-                {
+                Err(
+                    error @ (IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. }),
+                ) if is_optional => {
                     self.report_missing_port(group, name, shortage.insert(error));
                 }
                 Err(error) => return Err(error),
@@ -153,21 +168,54 @@ impl Ingress {
     /// Returns a binder that knows which addresses are in use or retired now.
     pub async fn port_binder(&self) -> Result<PortBinder, StoreError> {
         let inner = &self.inner;
-        let mut used: Vec<_> =
-            inner.listeners.lock().iter().map(|(key, listener)| (listener.address, key.group)).collect();
-        used.extend(inner.reserved.lock().iter().map(|(address, (group, _))| (*address, *group)));
+        let mut used: Vec<_> = inner
+            .listeners
+            .lock()
+            .iter()
+            .map(|(key, listener)| (listener.address, key.group))
+            .collect();
+        used.extend(
+            inner
+                .reserved
+                .lock()
+                .iter()
+                .map(|(address, (group, _))| (*address, *group)),
+        );
         // Read these second, so that an address that is retired meanwhile is in one of the lists.
-        let retired = inner.store.listeners().list_retired(inner.range.low, inner.range.high).await?;
+        let retired = inner
+            .store
+            .listeners()
+            .list_retired(inner.range.low, inner.range.high)
+            .await?;
         let mut allocator = PortAllocator::new(inner.range, QUARANTINE_S, now_s());
-        for RetiredPort { address, owner, retired_s } in retired {
-            allocator.set(self.local_address(address), PortUse::Retired { owner, at_s: retired_s });
-        }
-        for (address, group) in
-            used.into_iter().filter(|(address, _)| !inner.dedicated.range.contains(address.port()))
+        for RetiredPort {
+            address,
+            owner,
+            retired_s,
+        } in retired
         {
-            allocator.set(address, PortUse::Active(inner.registry.directory().tenant(group)));
+            allocator.set(
+                self.local_address(address),
+                PortUse::Retired {
+                    owner,
+                    at_s: retired_s,
+                },
+            );
         }
-        Ok(PortBinder { ingress: inner.clone(), allocator, free: BTreeMap::new() })
+        for (address, group) in used
+            .into_iter()
+            .filter(|(address, _)| !inner.dedicated.range.contains(address.port()))
+        {
+            allocator.set(
+                address,
+                PortUse::Active(inner.registry.directory().tenant(group)),
+            );
+        }
+        Ok(PortBinder {
+            ingress: inner.clone(),
+            allocator,
+            free: BTreeMap::new(),
+        })
     }
 
     /// Gives each resource that asks for any port the one that it has. Returns the addresses that resources give up.
@@ -178,13 +226,20 @@ impl Ingress {
     ) -> Result<BTreeSet<SocketAddr>, IngressError> {
         let mut released = BTreeSet::new();
         for setting in settings {
-            let Setting::Resource(name, value) = setting else { continue };
-            let Some(held) = held_address(base, name) else { continue };
+            let Setting::Resource(name, value) = setting else {
+                continue;
+            };
+            let Some(held) = held_address(base, name) else {
+                continue;
+            };
             let address = self.local_address(held);
             match value {
                 Some(new) if base.resource_type(name) != Some(new.resource.resource_type()) => {
                     if new.listen.port == held.port {
-                        return Err(IngressError::TypeChanged { address, resource: name.clone() });
+                        return Err(IngressError::TypeChanged {
+                            address,
+                            resource: name.clone(),
+                        });
                     }
                     released.insert(address);
                 }
@@ -199,15 +254,27 @@ impl Ingress {
     }
 
     fn report_missing_port(&self, group: GroupId, resource: &Name, error: &IngressError) {
-        let key = ResourceKey { group, resource: resource.clone() };
-        if self.inner.port_errors.lock().insert(key, error.describe_for_status()).is_none() {
+        let key = ResourceKey {
+            group,
+            resource: resource.clone(),
+        };
+        if self
+            .inner
+            .port_errors
+            .lock()
+            .insert(key, error.describe_for_status())
+            .is_none()
+        {
             warn!(%group, %resource, error = error as &dyn Error, "failed to assign a listen address to resource");
         }
     }
 }
 
 fn held_address(config: &SignedConfig, resource: &Name) -> Option<ListenAddress> {
-    config.resource(resource).map(|known| known.listen).filter(|listen| listen.port != 0)
+    config
+        .resource(resource)
+        .map(|known| known.listen)
+        .filter(|listen| listen.port != 0)
 }
 
 impl PortBinder {
@@ -228,7 +295,12 @@ impl PortBinder {
         };
         let address = bind::local_address(&socket)?;
         self.allocator.set(address, PortUse::Active(owner.tenant));
-        Ok(Reservation::new(&self.ingress, owner.group, address, socket))
+        Ok(Reservation::new(
+            &self.ingress,
+            owner.group,
+            address,
+            socket,
+        ))
     }
 
     fn bind_exact(
@@ -239,7 +311,10 @@ impl PortBinder {
     ) -> Result<Listener, IngressError> {
         let range = self.ingress.dedicated.range;
         if range.contains(address.port()) {
-            return Err(IngressError::InDedicatedRange { port: address.port(), range });
+            return Err(IngressError::InDedicatedRange {
+                port: address.port(),
+                range,
+            });
         }
         if has_quota {
             self.allocator.check(owner, address)?;
@@ -249,10 +324,15 @@ impl PortBinder {
         }
         let listeners = self.ingress.listeners.lock();
         let mut own = listeners.iter().filter(|(key, _)| key.group == owner.group);
-        Err(match own.find(|(_, listener)| listener.address == address) {
-            Some((key, _)) => IngressError::UsedByResource { address, resource: key.resource.clone() },
-            None => IngressError::InUse { address },
-        })
+        Err(
+            match own.find(|(_, listener)| listener.address == address) {
+                Some((key, _)) => IngressError::UsedByResource {
+                    address,
+                    resource: key.resource.clone(),
+                },
+                None => IngressError::InUse { address },
+            },
+        )
     }
 
     fn bind_free_port(
@@ -267,9 +347,11 @@ impl PortBinder {
         {
             return Ok(socket);
         }
-        self.free
-            .entry(host)
-            .or_insert_with(|| self.allocator.candidate_ports(host, rand::random()).into_iter());
+        self.free.entry(host).or_insert_with(|| {
+            self.allocator
+                .candidate_ports(host, rand::random())
+                .into_iter()
+        });
         while let Some(port) = self.free.get_mut(&host).and_then(Iterator::next) {
             match self.bind_exact(owner, (host, port).into(), has_quota) {
                 Err(

@@ -37,15 +37,27 @@ impl MainListener {
         sender: &MainPortClient,
         info: ClientInfo,
     ) -> Response<Body> {
-        let mut client =
-            TunnelClient { info, certificate: sender.certificate.clone(), gateway: sender.gateway.clone() };
+        let mut client = TunnelClient {
+            info,
+            certificate: sender.certificate.clone(),
+            gateway: sender.gateway.clone(),
+        };
         if let Some(forwarder) = &sender.gateway {
             if let Some((info, certificate)) = forwarded_client(request.headers(), &client.info) {
                 if !self.peer_listener.is_authorized(forwarder).await {
-                    return text_response(StatusCode::FORBIDDEN, "unknown_gateway", "unknown gateway");
+                    return text_response(
+                        StatusCode::FORBIDDEN,
+                        "unknown_gateway",
+                        "unknown gateway",
+                    );
                 }
-                let gateway = GatewayIdentity::from_chain(certificate.as_ref().map(slice::from_ref));
-                client = TunnelClient { info, certificate, gateway };
+                let gateway =
+                    GatewayIdentity::from_chain(certificate.as_ref().map(slice::from_ref));
+                client = TunnelClient {
+                    info,
+                    certificate,
+                    gateway,
+                };
             }
         } else if let Some(response) = self.apply_selector(request, &client).await {
             return response;
@@ -54,19 +66,33 @@ impl MainListener {
         if generation.is_some_and(|generation| generation != self.peer_listener.own_generation())
             && self.is_authenticated(request.headers(), &client).await
         {
-            let response = self.forward(request, &client, self.gateway, generation).await;
-            return response
-                .unwrap_or_else(|| decline("the gateway process that had the sessions has exited"));
+            let response = self
+                .forward(request, &client, self.gateway, generation)
+                .await;
+            return response.unwrap_or_else(|| {
+                decline("the gateway process that had the sessions has exited")
+            });
         }
         let TunnelClient { info, gateway, .. } = client;
         if let Some(gateway) = &gateway {
-            return self.peer_listener.handle_upgrade(request, gateway, self.router.clone()).await;
+            return self
+                .peer_listener
+                .handle_upgrade(request, gateway, self.router.clone())
+                .await;
         }
         if Callers::has_authorization_header(request.headers()) {
-            return self.callers.handle_request(request, &info, CallerRequestKind::Tunnel).await;
+            return self
+                .callers
+                .handle_request(request, &info, CallerRequestKind::Tunnel)
+                .await;
         }
         request.extensions_mut().insert(info.clone());
-        self.tunnels.handle_upgrade(request, info.identity.as_ref().map_err(IdentityError::clone)).await
+        self.tunnels
+            .handle_upgrade(
+                request,
+                info.identity.as_ref().map_err(IdentityError::clone),
+            )
+            .await
     }
 
     /// Forwards or declines a request that is not meant for this gateway. Returns `None` to handle it here,
@@ -81,17 +107,23 @@ impl MainListener {
             return None;
         }
         let TunnelRoute::Forward { to, or_accept } = route else {
-            return Some(decline("the connection reached the gateway that it was meant to avoid"));
+            return Some(decline(
+                "the connection reached the gateway that it was meant to avoid",
+            ));
         };
         let response = self.forward(request, client, to, None).await;
-        response.or_else(|| (!or_accept).then(|| decline(&format!("gateway {to} is not reachable"))))
+        response
+            .or_else(|| (!or_accept).then(|| decline(&format!("gateway {to} is not reachable"))))
     }
 
     async fn is_authenticated(&self, headers: &HeaderMap, client: &TunnelClient) -> bool {
         if let Some(gateway) = &client.gateway {
             return self.peer_listener.is_authorized(gateway).await;
         }
-        match (Callers::has_authorization_header(headers), &client.info.identity) {
+        match (
+            Callers::has_authorization_header(headers),
+            &client.info.identity,
+        ) {
             (true, _) => self.callers.is_authenticated(headers, &client.info).await,
             (false, Ok(identity)) => self.tunnels.is_authorized(identity).await,
             (false, Err(_)) => false,
@@ -107,7 +139,16 @@ impl MainListener {
         predecessor: Option<u32>,
     ) -> Option<Response<Body>> {
         let address = client.info.address;
-        match self.peers.forward_tunnel(to, predecessor, request, address, client.certificate.as_ref()).await
+        match self
+            .peers
+            .forward_tunnel(
+                to,
+                predecessor,
+                request,
+                address,
+                client.certificate.as_ref(),
+            )
+            .await
         {
             Ok((response, copying)) => {
                 count_forwarded_tunnel("forwarded");

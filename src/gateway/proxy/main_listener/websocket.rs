@@ -41,11 +41,20 @@ impl MainListener {
         if request.headers().contains_key(ORIGIN) {
             let refusal = BrowserRefusal::CrossOrigin;
             count_rejected_request(refusal.reason());
-            return text_response(refusal.status(), refusal.reason(), "web pages cannot use this endpoint");
+            return text_response(
+                refusal.status(),
+                refusal.reason(),
+                "web pages cannot use this endpoint",
+            );
         }
         if !self.limits.allows_websocket_transport {
-            let text = "the WebSocket transport is disabled; enable `websocket_transport` on the gateway";
-            return reject(StatusCode::NOT_FOUND, RejectionReason::WebSocketDisabled, text);
+            let text =
+                "the WebSocket transport is disabled; enable `websocket_transport` on the gateway";
+            return reject(
+                StatusCode::NOT_FOUND,
+                RejectionReason::WebSocketDisabled,
+                text,
+            );
         }
         match upgrade(request) {
             Ok((response, pending)) => {
@@ -53,24 +62,39 @@ impl MainListener {
                 response
             }
             Err(error) => {
-                let text = format!("{error}; check that the load balancer forwards WebSocket upgrades");
-                reject(StatusCode::BAD_REQUEST, RejectionReason::InvalidUpgrade, &text)
+                let text =
+                    format!("{error}; check that the load balancer forwards WebSocket upgrades");
+                reject(
+                    StatusCode::BAD_REQUEST,
+                    RejectionReason::InvalidUpgrade,
+                    &text,
+                )
             }
         }
     }
 
     /// Serves the connection inside an accepted WebSocket.
-    pub(super) async fn serve_websocket(self: Arc<Self>, pending: PendingUpgrade, from: SocketAddr) {
+    pub(super) async fn serve_websocket(
+        self: Arc<Self>,
+        pending: PendingUpgrade,
+        from: SocketAddr,
+    ) {
         let mut ticket = self.callers.admit_unauthenticated(from);
         let handshake = Box::pin(async {
             let outer = pending.into_stream::<TlsStream>().await;
-            let outer = outer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
-            let transport = websocket_transport::open(outer.stream, &outer.read_buf, WebSocketSide::Server)?;
+            let outer =
+                outer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
+            let transport =
+                websocket_transport::open(outer.stream, &outer.read_buf, WebSocketSide::Server)?;
             TlsStream::accept(self.tls.clone(), transport).await
         });
-        let Some(stream) = self.limit_handshake(handshake, from, &mut ticket).await else { return };
-        let client =
-            MainPortClient { is_in_websocket: true, ..MainPortClient::new(stream.peer_certificates(), from) };
+        let Some(stream) = self.limit_handshake(handshake, from, &mut ticket).await else {
+            return;
+        };
+        let client = MainPortClient {
+            is_in_websocket: true,
+            ..MainPortClient::new(stream.peer_certificates(), from)
+        };
         self.serve_http(stream, Arc::new(client), ticket).await;
     }
 }

@@ -91,14 +91,34 @@ impl PeerConnector {
         budget: Budget,
     ) -> Self {
         peers.inner.bbr.store(tunnel_config.bbr, Relaxed);
-        let new_bundles =
-            || Bundles::with_side(WebSocketSide::Client, TunnelRole::Gateway, tunnel_config, budget);
+        let new_bundles = || {
+            Bundles::with_side(
+                WebSocketSide::Client,
+                TunnelRole::Gateway,
+                tunnel_config,
+                budget,
+            )
+        };
         let bundles = peers.inner.bundles.get_or_init(new_bundles).clone();
         peers.inner.tls.get_or_init(|| tls.clone());
-        let hello = Hello { gateway_id: own.number(), ..Hello::for_generation(generation, 0, 0) };
+        let hello = Hello {
+            gateway_id: own.number(),
+            ..Hello::for_generation(generation, 0, 0)
+        };
         let tasks = TaskTracker::new();
-        let dialer = PeerGatewayDialer { peers, tls, bundles, hello, drivers: tasks.clone() };
-        Self { store, dialer, dial_tasks: BTreeMap::new(), tasks }
+        let dialer = PeerGatewayDialer {
+            peers,
+            tls,
+            bundles,
+            hello,
+            drivers: tasks.clone(),
+        };
+        Self {
+            store,
+            dialer,
+            dial_tasks: BTreeMap::new(),
+            tasks,
+        }
     }
 
     pub fn dialer(&self) -> PeerGatewayDialer {
@@ -139,25 +159,41 @@ impl PeerConnector {
         let mut all = with_cached_reads(self.store.gateways().list()).await?;
         // No gateway can record a heartbeat while the store is degraded.
         let has_heartbeats = self.store.health() == StoreHealth::Available;
-        self.dialer.peers.prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
+        self.dialer
+            .peers
+            .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
         all.retain(|gateway| (gateway.is_alive() || !has_heartbeats) && gateway.id.number() != own);
         *self.dialer.peers.inner.public_urls.write() =
             Some(all.iter().map(|gateway| gateway.url.clone()).collect());
         let alive: BTreeSet<PeerEndpoint> = all
             .into_iter()
-            .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
+            .map(|gateway| PeerEndpoint {
+                gateway: gateway.id,
+                address: gateway.address,
+            })
             .collect();
-        *self.dialer.peers.inner.addresses.write() =
-            alive.iter().map(|peer| (peer.gateway, peer.address.clone())).collect();
+        *self.dialer.peers.inner.addresses.write() = alive
+            .iter()
+            .map(|peer| (peer.gateway, peer.address.clone()))
+            .collect();
         for (endpoint, dial_task) in &self.dial_tasks {
             let is_alive = alive.contains(endpoint);
-            dial_task.is_alive.send_if_modified(|before| std::mem::replace(before, is_alive) != is_alive);
+            dial_task
+                .is_alive
+                .send_if_modified(|before| std::mem::replace(before, is_alive) != is_alive);
         }
-        self.dial_tasks.retain(|_, dial_task| !dial_task.task.is_finished());
+        self.dial_tasks
+            .retain(|_, dial_task| !dial_task.task.is_finished());
         for endpoint in alive {
-            let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else { continue };
+            let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else {
+                continue;
+            };
             let (is_alive, alive_rx) = watch::channel(true);
-            let task = self.tasks.spawn(self.dialer.clone().maintain_tunnel(entry.key().clone(), alive_rx));
+            let task = self.tasks.spawn(
+                self.dialer
+                    .clone()
+                    .maintain_tunnel(entry.key().clone(), alive_rx),
+            );
             entry.insert(DialTask { is_alive, task });
         }
         Ok(())
@@ -220,8 +256,10 @@ impl PeerGatewayDialer {
         tokio::spawn(async move {
             dialer.keep_until_idle(&handle).await;
             dialer.peers.remove_tunnel(gateway, number);
-            resume_sessions(&dialer.bundles, &peer, false, || dialer.run_to_resume(gateway, &address, &peer))
-                .await;
+            resume_sessions(&dialer.bundles, &peer, false, || {
+                dialer.run_to_resume(gateway, &address, &peer)
+            })
+            .await;
         });
         Ok(closed)
     }
@@ -252,8 +290,13 @@ impl PeerGatewayDialer {
         selector: GatewaySelector,
     ) -> Result<TunnelHandle, Box<dyn Error + Send + Sync>> {
         let dialed = dial_peer(gateway, address, &self.tls, selector.to_headers()).await?;
-        let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
-        let (handle, driver) = self.bundles.join(gateway.number(), negotiated.with_socket_features());
+        let negotiated = self
+            .bundles
+            .handshake(dialed.stream, dialed.read_buf, self.hello)
+            .await?;
+        let (handle, driver) = self
+            .bundles
+            .join(gateway.number(), negotiated.with_socket_features());
         self.drivers.spawn(driver.into_task());
         Ok(handle)
     }
@@ -269,11 +312,19 @@ pub(super) async fn dial_peer(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        match dial_with_server_name(url, gateway_server_name(gateway), tls.clone(), &Direct, headers.clone())
-            .await
+        match dial_with_server_name(
+            url,
+            gateway_server_name(gateway),
+            tls.clone(),
+            &Direct,
+            headers.clone(),
+        )
+        .await
         {
-            Err(DialError::Tls { failure: TlsFailure::WrongName { .. }, .. })
-                if attempts < MAX_DIAL_ATTEMPTS => {}
+            Err(DialError::Tls {
+                failure: TlsFailure::WrongName { .. },
+                ..
+            }) if attempts < MAX_DIAL_ATTEMPTS => {}
             dialed => return dialed,
         }
     }
@@ -284,7 +335,9 @@ impl PeerGateways {
     /// reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         match self.inner.bundles.get() {
-            Some(bundles) => handshake_drain::drain_tunnels(bundles, &self.tunnels(), deadline).await,
+            Some(bundles) => {
+                handshake_drain::drain_tunnels(bundles, &self.tunnels(), deadline).await
+            }
             None => 0,
         }
     }

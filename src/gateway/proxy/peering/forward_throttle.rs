@@ -20,10 +20,18 @@ pub(crate) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 impl ForwardThrottle {
     /// Allows one attempt per interval to forward a resource's sessions to peer gateways. If the attempt is
     /// throttled, the error is the time at which the next one is allowed.
-    pub(crate) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
+    pub(crate) fn try_acquire(
+        &self,
+        group: GroupId,
+        resource: &Name,
+        now: Instant,
+    ) -> Result<(), Instant> {
         let key = (group, resource.clone());
         let mut last_attempts = self.0.lock();
-        if let Some(next) = last_attempts.get(&key).map(|at| *at + RETRY_INTERVAL).filter(|next| *next > now)
+        if let Some(next) = last_attempts
+            .get(&key)
+            .map(|at| *at + RETRY_INTERVAL)
+            .filter(|next| *next > now)
         {
             return Err(next);
         }
@@ -67,7 +75,9 @@ mod tests {
         let now = Instant::now();
         let db = name("db");
         let take = |resource: &str, after| {
-            throttle.try_acquire(test_group_id(), &name(resource), now + after).is_ok()
+            throttle
+                .try_acquire(test_group_id(), &name(resource), now + after)
+                .is_ok()
         };
         let moment = Duration::from_millis(1);
         assert!(take("db", Duration::ZERO));
@@ -84,7 +94,10 @@ mod tests {
         let now = Instant::now();
         let db = name("db");
         throttle.try_acquire(test_group_id(), &db, now).unwrap();
-        assert_eq!(throttle.try_acquire(test_group_id(), &db, now), Err(now + RETRY_INTERVAL));
+        assert_eq!(
+            throttle.try_acquire(test_group_id(), &db, now),
+            Err(now + RETRY_INTERVAL)
+        );
         assert!(!throttle.lift(test_group_id(), &name("other")));
         // A late rejection restarts the interval.
         let late = now + RETRY_INTERVAL;

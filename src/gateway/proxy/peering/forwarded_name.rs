@@ -33,7 +33,10 @@ impl ForwardedName {
             key: access.request.key.clone(),
             entry: access.request.entry,
             protocol: access.request.protocol,
-            caller: access.credential.as_ref().and_then(|credential| credential.principal().caller),
+            caller: access
+                .credential
+                .as_ref()
+                .and_then(|credential| credential.principal().caller),
             only_agent,
         }
     }
@@ -45,8 +48,11 @@ impl ForwardedName {
         let entry = words.next()?;
         Some(Self {
             key: ResourceKey { group, resource },
-            entry: EntryPoint::ALL.into_iter().find(|known| known.into_str() == entry)?,
-            protocol: parse_optional::<ResourceType>(words.next()?)?.and_then(ResourceType::protocol),
+            entry: EntryPoint::ALL
+                .into_iter()
+                .find(|known| known.into_str() == entry)?,
+            protocol: parse_optional::<ResourceType>(words.next()?)?
+                .and_then(ResourceType::protocol),
             caller: parse_optional(words.next()?)?,
             only_agent: parse_optional(words.next()?)?,
         })
@@ -54,15 +60,27 @@ impl ForwardedName {
 }
 
 fn parse_optional<T: std::str::FromStr>(word: &str) -> Option<Option<T>> {
-    if word == NONE { Some(None) } else { word.parse().ok().map(Some) }
+    if word == NONE {
+        Some(None)
+    } else {
+        word.parse().ok().map(Some)
+    }
 }
 
 impl fmt::Display for ForwardedName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = format_resource_path(self.key.group, &self.key.resource);
         let protocol = self.protocol.map_or(NONE, Protocol::as_str);
-        let caller = self.caller.map_or_else(|| NONE.to_owned(), |id| id.to_string());
-        let agent = self.only_agent.map_or_else(|| NONE.to_owned(), |id| id.to_string());
-        write!(f, "{path} {} {protocol} {caller} {agent}", self.entry.into_str())
+        let caller = self
+            .caller
+            .map_or_else(|| NONE.to_owned(), |id| id.to_string());
+        let agent = self
+            .only_agent
+            .map_or_else(|| NONE.to_owned(), |id| id.to_string());
+        write!(
+            f,
+            "{path} {} {protocol} {caller} {agent}",
+            self.entry.into_str()
+        )
     }
 }

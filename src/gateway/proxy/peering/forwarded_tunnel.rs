@@ -81,9 +81,15 @@ impl PeerGateways {
             Some(generation) => self.predecessor_url(generation),
             None => self.inner.addresses.read().get(&gateway).cloned(),
         };
-        let (url, tls) = url.zip(self.inner.tls.get()).ok_or(ForwardTunnelError::NotRunning)?;
+        let (url, tls) = url
+            .zip(self.inner.tls.get())
+            .ok_or(ForwardTunnelError::NotRunning)?;
         let headers = forwarded_headers(request.headers(), address, certificate);
-        let dialed = timeout(DIAL_TIMEOUT, Box::pin(dial_peer(gateway, &url, tls, headers))).await;
+        let dialed = timeout(
+            DIAL_TIMEOUT,
+            Box::pin(dial_peer(gateway, &url, tls, headers)),
+        )
+        .await;
         let peer = dialed.map_err(|_| ForwardTunnelError::Timeout)??;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let bbr = self.inner.bbr.load(Relaxed);
@@ -103,12 +109,21 @@ pub(crate) fn forwarded_client(
     peer: &ClientInfo,
 ) -> Option<(ClientInfo, Option<CertificateDer<'static>>)> {
     let address = headers.get(ADDRESS_HEADER)?.to_str().ok()?.parse().ok()?;
-    let certificate = headers.get(CERTIFICATE_HEADER).and_then(|value| BASE64_STANDARD.decode(value).ok());
+    let certificate = headers
+        .get(CERTIFICATE_HEADER)
+        .and_then(|value| BASE64_STANDARD.decode(value).ok());
     let identity = match &certificate {
         Some(der) => PeerIdentity::from_leaf(der, SystemTime::now()),
         None => Err(IdentityError::NoCertificate),
     };
-    Some((ClientInfo { address, identity, ..peer.clone() }, certificate.map(CertificateDer::from)))
+    Some((
+        ClientInfo {
+            address,
+            identity,
+            ..peer.clone()
+        },
+        certificate.map(CertificateDer::from),
+    ))
 }
 
 /// Copies only the client's credentials and its choice of process, so that it cannot set the headers that the peer trusts.
@@ -125,7 +140,10 @@ fn forwarded_headers(
         }
     }
     let certificate = certificate.map(|der| (CERTIFICATE_HEADER, BASE64_STANDARD.encode(der)));
-    for (name, text) in [(ADDRESS_HEADER, address.to_string())].into_iter().chain(certificate) {
+    for (name, text) in [(ADDRESS_HEADER, address.to_string())]
+        .into_iter()
+        .chain(certificate)
+    {
         if let Ok(value) = HeaderValue::try_from(text) {
             headers.insert(name, value);
         }

@@ -24,8 +24,8 @@ use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
 use warren_store::{Store, StoreError, with_cached_reads};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
-    TunnelRole,
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind,
+    TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::serve_echo,
     websocket::WebSocketSide,
@@ -112,7 +112,12 @@ impl PeerListener {
                 confirmed_peers: Mutex::default(),
                 registry,
                 dispatcher,
-                bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, tunnel_config, budget),
+                bundles: Bundles::with_side(
+                    WebSocketSide::Server,
+                    TunnelRole::Agent,
+                    tunnel_config,
+                    budget,
+                ),
                 connections: AtomicU64::new(0),
                 tunnels: Mutex::default(),
                 tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
@@ -185,7 +190,10 @@ impl PeerListener {
     /// For tests: checks whether the peer gateway is authorized. The error is the rejection's metric label.
     #[cfg(test)]
     async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
-        self.inner.authorize_peer(identity).await.map_err(|rejection| rejection.metric_reason().as_str())
+        self.inner
+            .authorize_peer(identity)
+            .await
+            .map_err(|rejection| rejection.metric_reason().as_str())
     }
 
     /// For tests: accepts sessions on a tunnel that the test has set up.
@@ -223,7 +231,11 @@ impl PeerListenerInner {
     async fn authorize_peer(&self, identity: &GatewayIdentity) -> Result<(), PeerTunnelRejection> {
         let GatewayIdentity { gateway, validity } = *identity;
         if gateway == self.own {
-            return if self.bundles.has_handed_over() { Ok(()) } else { Err(PeerTunnelRejection::OwnId) };
+            return if self.bundles.has_handed_over() {
+                Ok(())
+            } else {
+                Err(PeerTunnelRejection::OwnId)
+            };
         }
         if !validity.contains(SystemTime::now()) {
             return Err(PeerTunnelRejection::Expired(gateway));
@@ -255,7 +267,13 @@ impl PeerListenerInner {
             gateway_id: self.own.number(),
             ..Hello::for_generation(self.registry.generation(), connection_seq, 0)
         };
-        let negotiated = match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
+        let negotiated = match handshake_drain::upgrade_and_handshake(
+            &self.bundles,
+            upgrading,
+            hello,
+        )
+        .await
+        {
             Ok(negotiated) => negotiated,
             Err(error) => {
                 return debug!(%gateway, error = &error as &dyn Error, "tunnel handshake with peer gateway failed");
@@ -287,35 +305,50 @@ impl PeerListenerInner {
 
     fn dispatch_session(&self, incoming: IncomingSession, from: u64, api: &Router) {
         match incoming.request().kind {
-            SessionKind::Echo => drop(self.tasks.spawn(async move { serve_echo(incoming.accept()).await })),
+            SessionKind::Echo => drop(
+                self.tasks
+                    .spawn(async move { serve_echo(incoming.accept()).await }),
+            ),
             SessionKind::Control if incoming.request().name == CANCEL_LOOKUP => {
-                self.tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
+                self.tasks
+                    .spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
             }
             SessionKind::Control if incoming.request().name == PORT_SYNC => {
-                self.tasks.spawn(self.dispatcher.peers().clone().serve_port_sync(incoming));
+                self.tasks
+                    .spawn(self.dispatcher.peers().clone().serve_port_sync(incoming));
             }
             SessionKind::Control if incoming.request().name == LEASE_LIST => {
-                self.tasks.spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
+                self.tasks
+                    .spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
             }
             SessionKind::Control if incoming.request().name == REVOCATION_LIST => {
-                self.tasks.spawn(revocation_relay::serve(incoming, self.store.clone()));
+                self.tasks
+                    .spawn(revocation_relay::serve(incoming, self.store.clone()));
             }
             SessionKind::Control if incoming.request().name == TAKE_OVER => {
-                self.tasks.spawn(self.dispatcher.peers().clone().serve_take_over(incoming));
+                self.tasks
+                    .spawn(self.dispatcher.peers().clone().serve_take_over(incoming));
             }
-            SessionKind::Control => {
-                drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))
-            }
-            SessionKind::Relay => drop(self.tasks.spawn(self.relay.clone().serve_forwarded(incoming))),
+            SessionKind::Control => drop(
+                self.tasks
+                    .spawn(forwarded_api::serve_request(incoming, api.clone())),
+            ),
+            SessionKind::Relay => drop(
+                self.tasks
+                    .spawn(self.relay.clone().serve_forwarded(incoming)),
+            ),
             SessionKind::Resource => {
                 let Some(name) = ForwardedName::parse(&incoming.request().name) else {
                     return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
                 };
                 if !self.registry.can_serve_locally(name.key.group) {
-                    return incoming
-                        .reject(OpenResult::Busy, "no agents in the group are connected to that gateway");
+                    return incoming.reject(
+                        OpenResult::Busy,
+                        "no agents in the group are connected to that gateway",
+                    );
                 }
-                self.dispatcher.spawn_forwarded_session(incoming, name, from);
+                self.dispatcher
+                    .spawn_forwarded_session(incoming, name, from);
             }
         }
     }

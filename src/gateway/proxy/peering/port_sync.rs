@@ -59,7 +59,9 @@ impl PortSync {
         }
         self.requested.notify_one();
         let mut reads = self.read_at.subscribe();
-        timeout(READ_TIMEOUT, reads.wait_for(is_fresh)).await.is_ok_and(|read| read.is_ok())
+        timeout(READ_TIMEOUT, reads.wait_for(is_fresh))
+            .await
+            .is_ok_and(|read| read.is_ok())
     }
 
     /// Waits for a read that begins after this call. Fails at once during a store outage, so that a peer does
@@ -69,7 +71,9 @@ impl PortSync {
     }
 
     pub(crate) fn is_fresh(&self, max_age: Duration) -> bool {
-        self.read_at.borrow().is_some_and(|at| at.elapsed() <= max_age)
+        self.read_at
+            .borrow()
+            .is_some_and(|at| at.elapsed() <= max_age)
     }
 
     pub(crate) async fn requested(&self) {
@@ -146,20 +150,35 @@ impl PeerGateways {
 }
 
 async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
-    let request = OpenRequest { name: LEASE_LIST.to_owned(), ..OpenRequest::control() };
+    let request = OpenRequest {
+        name: LEASE_LIST.to_owned(),
+        ..OpenRequest::control()
+    };
     let mut session = tunnel.open(request).await.ok()?;
     let mut response = Vec::new();
     session.finish();
-    AsyncReadExt::take(&mut session, MAX_LEASE_LIST_BYTES).read_to_end(&mut response).await.ok()?;
-    let leases = response.strip_prefix(&[1])?.chunks(LEASE_BYTES).map(|lease| {
-        let (port, token_hash) = lease.split_first_chunk::<2>()?;
-        Some((u16::from_be_bytes(*port), <[u8; 32]>::try_from(token_hash).ok()?))
-    });
+    AsyncReadExt::take(&mut session, MAX_LEASE_LIST_BYTES)
+        .read_to_end(&mut response)
+        .await
+        .ok()?;
+    let leases = response
+        .strip_prefix(&[1])?
+        .chunks(LEASE_BYTES)
+        .map(|lease| {
+            let (port, token_hash) = lease.split_first_chunk::<2>()?;
+            Some((
+                u16::from_be_bytes(*port),
+                <[u8; 32]>::try_from(token_hash).ok()?,
+            ))
+        });
     leases.collect()
 }
 
 async fn request_sync(tunnel: TunnelHandle) -> Option<()> {
-    let request = OpenRequest { name: PORT_SYNC.to_owned(), ..OpenRequest::control() };
+    let request = OpenRequest {
+        name: PORT_SYNC.to_owned(),
+        ..OpenRequest::control()
+    };
     let mut session = tunnel.open(request).await.ok()?;
     session.finish();
     session.read_u8().await.ok().map(drop)

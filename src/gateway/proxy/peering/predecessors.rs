@@ -29,11 +29,26 @@ struct Registration<'a> {
 
 impl PeerGatewayDialer {
     /// Keeps a tunnel to the predecessor on the loopback `port`, until the future is dropped.
-    pub async fn connect_predecessor(&self, gateway: GatewayId, generation: u32, port: u16) -> Infallible {
+    pub async fn connect_predecessor(
+        &self,
+        gateway: GatewayId,
+        generation: u32,
+        port: u16,
+    ) -> Infallible {
         let url = format!("https://127.0.0.1:{port}");
         let predecessors = &self.peers.inner.predecessors;
-        predecessors.write().insert(generation, Predecessor { gateway, url: url.clone(), tunnel: None });
-        let _registration = Registration { peers: &self.peers, generation };
+        predecessors.write().insert(
+            generation,
+            Predecessor {
+                gateway,
+                url: url.clone(),
+                tunnel: None,
+            },
+        );
+        let _registration = Registration {
+            peers: &self.peers,
+            generation,
+        };
         loop {
             match self.dial(gateway, &url, GatewaySelector::Any).await {
                 Ok(tunnel) => {
@@ -44,7 +59,11 @@ impl PeerGatewayDialer {
                     tunnel.closed().await;
                 }
                 Err(error) => {
-                    debug!(generation, error = error_chain(&*error), "failed to connect to an old process")
+                    debug!(
+                        generation,
+                        error = error_chain(&*error),
+                        "failed to connect to an old process"
+                    )
                 }
             }
             sleep(RETRY_DELAY).await;
@@ -57,8 +76,15 @@ impl PeerGateways {
     pub fn predecessors(&self) -> Vec<PeerGateway> {
         let predecessors = self.inner.predecessors.read();
         let connected = predecessors.values().filter_map(|known| {
-            let tunnel = known.tunnel.clone().filter(|tunnel| tunnel.status().borrow().closed.is_none())?;
-            Some(PeerGateway { gateway: known.gateway, tunnel, limits: PeerLimits::default() })
+            let tunnel = known
+                .tunnel
+                .clone()
+                .filter(|tunnel| tunnel.status().borrow().closed.is_none())?;
+            Some(PeerGateway {
+                gateway: known.gateway,
+                tunnel,
+                limits: PeerLimits::default(),
+            })
         });
         connected.collect()
     }
@@ -70,7 +96,12 @@ impl PeerGateways {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let removed = self.peers.inner.predecessors.write().remove(&self.generation);
+        let removed = self
+            .peers
+            .inner
+            .predecessors
+            .write()
+            .remove(&self.generation);
         if let Some(tunnel) = removed.and_then(|predecessor| predecessor.tunnel) {
             tunnel.close(CloseReason::Shutdown, "no longer needed");
         }

@@ -83,8 +83,10 @@ fn to_text(evidence: &BTreeMap<Name, impl ToString>) -> BTreeMap<Name, String> {
 }
 
 fn describe_resources(evidence: &BTreeMap<Name, String>) -> Option<String> {
-    let described: Vec<_> =
-        evidence.iter().map(|(resource, one)| format!("for `{resource}`, {one}")).collect();
+    let described: Vec<_> = evidence
+        .iter()
+        .map(|(resource, one)| format!("for `{resource}`, {one}"))
+        .collect();
     (!described.is_empty()).then(|| described.join("; "))
 }
 
@@ -127,7 +129,12 @@ impl Drop for CountedSession {
 
 impl GroupUsage {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { created: now, own: BTreeMap::new(), carried: BTreeMap::new(), peers: None }
+        Self {
+            created: now,
+            own: BTreeMap::new(),
+            carried: BTreeMap::new(),
+            peers: None,
+        }
     }
 
     /// Counts a session that this gateway has routed, or one that a peer has if `is_for_peer`.
@@ -138,12 +145,19 @@ impl GroupUsage {
         now: Instant,
     ) -> CountedSession {
         let second = now.saturating_duration_since(self.created).as_secs();
-        let all = if is_for_peer { &mut self.carried } else { &mut self.own };
+        let all = if is_for_peer {
+            &mut self.carried
+        } else {
+            &mut self.own
+        };
         let shared = all.entry(agent).or_default();
         let mut counts = shared.lock();
         counts.total += 1;
         *counts.by_second.entry(second).or_default() += 1;
-        CountedSession { counts: shared.clone(), second }
+        CountedSession {
+            counts: shared.clone(),
+            second,
+        }
     }
 
     pub(super) fn own_sessions(&self, agent: AgentId) -> u32 {
@@ -152,8 +166,11 @@ impl GroupUsage {
 
     /// Returns this gateway's sessions on the agent, and the settled ones of its peers.
     pub(super) fn sessions_for_balancing(&self, agent: AgentId, now: Instant) -> u32 {
-        let at_peers = self.recent_peer_usage(now).and_then(|usage| usage.get(&agent));
-        self.own_sessions(agent).saturating_add(at_peers.map_or(0, |usage| usage.settled_sessions))
+        let at_peers = self
+            .recent_peer_usage(now)
+            .and_then(|usage| usage.get(&agent));
+        self.own_sessions(agent)
+            .saturating_add(at_peers.map_or(0, |usage| usage.settled_sessions))
     }
 
     /// Forgets the agents that have no session.
@@ -163,14 +180,24 @@ impl GroupUsage {
     }
 
     fn recent_peer_usage(&self, now: Instant) -> Option<&BTreeMap<AgentId, AgentUsage>> {
-        self.peers.as_ref().filter(|(read_at, _)| now < *read_at + MAX_REPORT_AGE).map(|(_, usage)| usage)
+        self.peers
+            .as_ref()
+            .filter(|(read_at, _)| now < *read_at + MAX_REPORT_AGE)
+            .map(|(_, usage)| usage)
     }
 
     fn own_usage(&self, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
-        let first_young = now.saturating_duration_since(self.created).saturating_sub(SETTLED_AGE).as_secs();
+        let first_young = now
+            .saturating_duration_since(self.created)
+            .saturating_sub(SETTLED_AGE)
+            .as_secs();
         let usage = self.own.iter().map(|(id, counts)| {
             let counts = counts.lock();
-            let young: u32 = counts.by_second.range(first_young..).map(|(_, count)| count).sum();
+            let young: u32 = counts
+                .by_second
+                .range(first_young..)
+                .map(|(_, count)| count)
+                .sum();
             (
                 *id,
                 AgentUsage {
@@ -195,7 +222,11 @@ impl GroupEntryState {
 
     /// Returns the usage of the group's agents through all gateways.
     pub(super) fn total_usage(&self, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
-        let mut usage = self.usage.recent_peer_usage(now).cloned().unwrap_or_default();
+        let mut usage = self
+            .usage
+            .recent_peer_usage(now)
+            .cloned()
+            .unwrap_or_default();
         for (id, carried) in &self.usage.carried {
             let at_peers = usage.entry(*id).or_default();
             at_peers.sessions = at_peers.sessions.max(carried.lock().total);
@@ -210,7 +241,9 @@ impl GroupEntryState {
 impl Registry {
     /// Returns this gateway's part of the usage of a group's agents, for its peers.
     pub fn own_usage(&self, group: GroupId) -> BTreeMap<AgentId, AgentUsage> {
-        self.get_group(group).map(|entry| entry.state.lock().own_usage(Instant::now())).unwrap_or_default()
+        self.get_group(group)
+            .map(|entry| entry.state.lock().own_usage(Instant::now()))
+            .unwrap_or_default()
     }
 
     /// Replaces the sum of the peer gateways' parts.

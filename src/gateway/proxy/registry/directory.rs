@@ -25,9 +25,18 @@ impl GroupDirectory<'_> {
 
     /// Like [`Self::set_group_record`], but does not bring back a group that has been removed.
     pub(crate) fn refresh_group_record(self, group: &GroupRecord) {
-        if let Some(entry) = self.registry.get_group(group.id).filter(|entry| entry.exists_in_store()) {
-            entry.set_label_and_customer(&group.label(), group.customer.as_ref().map(|customer| customer.id));
-            entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
+        if let Some(entry) = self
+            .registry
+            .get_group(group.id)
+            .filter(|entry| entry.exists_in_store())
+        {
+            entry.set_label_and_customer(
+                &group.label(),
+                group.customer.as_ref().map(|customer| customer.id),
+            );
+            entry.with_health_tracker(|tracker| {
+                tracker.facts.expected_agents = group.expected_agents
+            });
         }
     }
 
@@ -44,11 +53,17 @@ impl GroupDirectory<'_> {
     /// Returns the IDs of the groups that have been loaded from the store.
     pub fn stored_group_ids(self) -> Vec<GroupId> {
         let groups = self.registry.inner.groups.read();
-        groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
+        groups
+            .values()
+            .filter(|group| group.exists_in_store())
+            .map(|group| group.id)
+            .collect()
     }
 
     pub(crate) fn is_stored(self, group: GroupId) -> bool {
-        self.registry.get_group(group).is_some_and(|group| group.exists_in_store())
+        self.registry
+            .get_group(group)
+            .is_some_and(|group| group.exists_in_store())
     }
 
     pub(crate) fn group_label(self, group: GroupId) -> Arc<str> {
@@ -75,8 +90,12 @@ impl GroupDirectory<'_> {
     /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
     pub(crate) fn has_multiple_customers(self) -> bool {
         let groups = self.registry.inner.groups.read();
-        let mut customers =
-            groups.values().filter(|group| group.exists_in_store()).map(|group| group.customer());
-        customers.next().is_some_and(|first| customers.any(|other| other != first))
+        let mut customers = groups
+            .values()
+            .filter(|group| group.exists_in_store())
+            .map(|group| group.customer());
+        customers
+            .next()
+            .is_some_and(|first| customers.any(|other| other != first))
     }
 }

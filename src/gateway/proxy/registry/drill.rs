@@ -79,8 +79,13 @@ impl Drills<'_> {
 
     /// Ends the agent's drill early.
     pub fn end_drill(self, group: GroupId, agent: AgentId) {
-        let ended =
-            self.registry.get_or_create_group(group).state.lock().drill.take_if(|drill| drill.agent == agent);
+        let ended = self
+            .registry
+            .get_or_create_group(group)
+            .state
+            .lock()
+            .drill
+            .take_if(|drill| drill.agent == agent);
         if ended.is_some() {
             info!(%group, %agent, "drill ended");
             self.registry.notify_group_changed(group);
@@ -88,7 +93,11 @@ impl Drills<'_> {
     }
 
     /// Returns how much longer a drill keeps the agent disconnected, if one does.
-    pub(crate) fn drill_disconnect_remaining(self, group: GroupId, agent: AgentId) -> Option<Duration> {
+    pub(crate) fn drill_disconnect_remaining(
+        self,
+        group: GroupId,
+        agent: AgentId,
+    ) -> Option<Duration> {
         let now = Instant::now();
         let group = self.registry.get_group(group)?;
         let state = group.state.lock();
@@ -118,8 +127,16 @@ impl GroupEntryState {
     ) -> Option<AgentId> {
         let other = self.agent_in_drill(now).filter(|other| *other != agent);
         if other.is_none() {
-            let others_at_peers = self.members.values().all(|member| member.tunnels.is_empty());
-            self.drill = Some(Drill { agent, mode, until: now + duration, others_at_peers });
+            let others_at_peers = self
+                .members
+                .values()
+                .all(|member| member.tunnels.is_empty());
+            self.drill = Some(Drill {
+                agent,
+                mode,
+                until: now + duration,
+                others_at_peers,
+            });
         }
         other
     }
@@ -132,10 +149,13 @@ impl GroupEntryState {
             .iter()
             .filter(|(_, member)| member.tunnel_availability() == TunnelAvailability::Serving);
         let remote = self.agents_at_peers(Instant::now());
-        let other_can_serve =
-            local.map(|(id, _)| id).chain(remote.keys().filter(|id| self.is_member(**id))).any(|id| {
+        let other_can_serve = local
+            .map(|(id, _)| id)
+            .chain(remote.keys().filter(|id| self.is_member(**id)))
+            .any(|id| {
                 let entry = self.view().and_then(|view| view.members.get(id));
-                *id != agent && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
+                *id != agent
+                    && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
             });
         let strands_resource = self.strands_restricted_resource(agent);
         let drill = self.drill.as_mut()?;
@@ -148,7 +168,9 @@ impl GroupEntryState {
 
     /// Returns whether `agent` can serve a resource that selects no other available agent.
     fn strands_restricted_resource(&self, agent: AgentId) -> bool {
-        let Some(view) = self.view() else { return false };
+        let Some(view) = self.view() else {
+            return false;
+        };
         let reaches = |id: AgentId, resource: &Name| {
             view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down
         };
@@ -156,7 +178,10 @@ impl GroupEntryState {
             view.members.iter().any(|(id, member)| {
                 // An agent without a tunnel to this gateway may be connected to a peer gateway.
                 let is_up = member.health.status != HealthState::Down
-                    || self.members.get(id).is_some_and(|entry| !entry.tunnels.is_empty());
+                    || self
+                        .members
+                        .get(id)
+                        .is_some_and(|entry| !entry.tunnels.is_empty());
                 *id != agent
                     && is_up
                     && member.admin_state == MemberAdminState::Enabled

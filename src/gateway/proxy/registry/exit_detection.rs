@@ -20,15 +20,29 @@ pub(crate) enum AgentLiveness {
 impl GroupEntry {
     pub(crate) fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
         let state = self.state.lock();
-        if state.members.get(&agent).is_some_and(|member| !member.tunnels.is_empty()) {
+        if state
+            .members
+            .get(&agent)
+            .is_some_and(|member| !member.tunnels.is_empty())
+        {
             return AgentLiveness::Connected;
         }
         let voters = &state.inputs.voters.voters;
-        let connected = state.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
-        let snapshots =
-            connected.filter(|(id, _)| voters.contains(id)).filter_map(|(_, member)| member.snapshot());
-        let reports: Vec<bool> = snapshots.map(|own| own.exited_peers.contains(&agent)).collect();
+        let connected = state
+            .members
+            .iter()
+            .filter(|(_, member)| !member.tunnels.is_empty());
+        let snapshots = connected
+            .filter(|(id, _)| voters.contains(id))
+            .filter_map(|(_, member)| member.snapshot());
+        let reports: Vec<bool> = snapshots
+            .map(|own| own.exited_peers.contains(&agent))
+            .collect();
         let majority_agrees = reports.iter().filter(|exited| **exited).count() * 2 > reports.len();
-        if majority_agrees { AgentLiveness::Exited } else { AgentLiveness::Unknown }
+        if majority_agrees {
+            AgentLiveness::Exited
+        } else {
+            AgentLiveness::Unknown
+        }
     }
 }

@@ -25,8 +25,8 @@ use warren_core::{
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, ReservedBytes, RoutingTable,
-    TunnelAdmissionError,
+    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, ReservedBytes,
+    RoutingTable, TunnelAdmissionError,
     agent_usage::{CountedSession, GroupUsage},
     drill::Drill,
     health::HealthTracker,
@@ -135,7 +135,8 @@ impl GroupEntry {
 
     /// Changes the policy, which makes each of the group's sessions repeat its access decision.
     pub(super) fn update_policy(&self, change: impl FnOnce(&mut GroupPolicy)) {
-        self.policy.send_modify(|policy| change(Arc::make_mut(policy)));
+        self.policy
+            .send_modify(|policy| change(Arc::make_mut(policy)));
     }
 
     pub(super) fn exists_in_store(&self) -> bool {
@@ -143,7 +144,10 @@ impl GroupEntry {
     }
 
     pub(super) fn label(&self) -> Arc<str> {
-        self.label.read().clone().unwrap_or_else(|| self.id.to_string().into())
+        self.label
+            .read()
+            .clone()
+            .unwrap_or_else(|| self.id.to_string().into())
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
@@ -164,7 +168,10 @@ impl GroupEntry {
         now: Instant,
     ) -> Result<(), TunnelAdmissionError> {
         let mut state = self.state.lock();
-        let member = state.members.entry(tunnel.agent).or_insert_with(AgentEntry::new);
+        let member = state
+            .members
+            .entry(tunnel.agent)
+            .or_insert_with(AgentEntry::new);
         let is_new_arrival = member.replace_old_tunnels(tunnel)?;
         member.tunnels.push(tunnel.clone());
         member.stopped = false;
@@ -179,10 +186,15 @@ impl GroupEntry {
     }
 
     /// Moves a tunnel to the lingering ones, or adds it to them.
-    pub(super) fn add_lingering_tunnel(&self, tunnel: &Arc<AgentTunnel>) -> Result<(), TunnelAdmissionError> {
+    pub(super) fn add_lingering_tunnel(
+        &self,
+        tunnel: &Arc<AgentTunnel>,
+    ) -> Result<(), TunnelAdmissionError> {
         let mut state = self.state.lock();
-        let others =
-            state.lingering.values().filter(|other| other.agent == tunnel.agent && other.id != tunnel.id);
+        let others = state
+            .lingering
+            .values()
+            .filter(|other| other.agent == tunnel.agent && other.id != tunnel.id);
         if others.count() >= MAX_LINGERING_TUNNELS_PER_AGENT {
             return Err(TunnelAdmissionError::TooMany);
         }
@@ -204,7 +216,10 @@ impl GroupEntry {
 
     /// Counts a predecessor's session toward the agent's load, until the result is dropped.
     pub(crate) fn count_session(&self, agent: AgentId, is_for_peer: bool) -> CountedSession {
-        self.state.lock().usage.count_session(agent, is_for_peer, Instant::now())
+        self.state
+            .lock()
+            .usage
+            .count_session(agent, is_for_peer, Instant::now())
     }
 
     /// Returns a counter that increases with each revocation, before the group's watchers are notified.
@@ -220,7 +235,10 @@ impl GroupEntry {
     pub(super) fn close_tunnels(&self, agent: Option<AgentId>, reason: CloseReason) -> usize {
         let mut state = self.state.lock();
         let mut closed = 0;
-        for tunnel in state.all_tunnels().filter(|tunnel| agent.is_none_or(|agent| agent == tunnel.agent)) {
+        for tunnel in state
+            .all_tunnels()
+            .filter(|tunnel| agent.is_none_or(|agent| agent == tunnel.agent))
+        {
             tunnel.handle.close(reason, "closed by the gateway");
             closed += 1;
         }
@@ -241,7 +259,10 @@ impl GroupEntry {
 
     pub(super) fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) {
         let mut state = self.state.lock();
-        let Some(member) = state.members.get_mut(&tunnel.agent).filter(|member| tunnel.id >= member.arrival)
+        let Some(member) = state
+            .members
+            .get_mut(&tunnel.agent)
+            .filter(|member| tunnel.id >= member.arrival)
         else {
             return;
         };
@@ -267,7 +288,9 @@ impl GroupEntry {
             self.update_policy(|policy| policy.resources = table.resources.clone());
         }
         self.publish_draining_agents(&table);
-        state.members.retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));
+        state
+            .members
+            .retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));
         state.usage.shrink();
         drop(state);
         self.notify_changed();
@@ -301,10 +324,14 @@ impl GroupEntry {
         now: Instant,
     ) {
         let mut state = self.state.lock();
-        state.balancer.record_open(session.agent, OpenOutcome::Ok(elapsed), now);
+        state
+            .balancer
+            .record_open(session.agent, OpenOutcome::Ok(elapsed), now);
         for (agent, outcome) in failed.chain([(session.agent, PathOutcome::Reached)]) {
             if let Some(evidence) =
-                state.balancer.record_path(agent, &session.resource, session.revision, outcome, now)
+                state
+                    .balancer
+                    .record_path(agent, &session.resource, session.revision, outcome, now)
             {
                 self.report_ejection(agent, &session.resource, evidence);
             }
@@ -312,8 +339,17 @@ impl GroupEntry {
     }
 
     /// Tells the load balancer how the target responded to a session.
-    pub(crate) fn record_response(&self, session: &RoutedSession, response: Response, now: Instant) {
-        let ejection = self.state.lock().balancer.record_response(session, response, now);
+    pub(crate) fn record_response(
+        &self,
+        session: &RoutedSession,
+        response: Response,
+        now: Instant,
+    ) {
+        let ejection = self
+            .state
+            .lock()
+            .balancer
+            .record_response(session, response, now);
         if let Some((agent, evidence)) = ejection {
             self.report_ejection(agent, &session.resource, evidence);
         }
@@ -346,7 +382,12 @@ impl GroupEntry {
     }
 
     pub(super) fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        self.state.lock().members.values().flat_map(|member| member.tunnels.clone()).collect()
+        self.state
+            .lock()
+            .members
+            .values()
+            .flat_map(|member| member.tunnels.clone())
+            .collect()
     }
 
     /// Like [`Self::tunnels`], but includes the lingering ones.
@@ -356,18 +397,33 @@ impl GroupEntry {
 
     /// Returns whether any agent of the group has a tunnel.
     pub(crate) fn has_tunnels(&self) -> bool {
-        self.state.lock().members.values().any(|member| !member.tunnels.is_empty())
+        self.state
+            .lock()
+            .members
+            .values()
+            .any(|member| !member.tunnels.is_empty())
     }
 
     pub(crate) fn is_agent_connected(&self, agent: AgentId) -> bool {
-        self.state.lock().members.get(&agent).is_some_and(|member| !member.tunnels.is_empty())
+        self.state
+            .lock()
+            .members
+            .get(&agent)
+            .is_some_and(|member| !member.tunnels.is_empty())
     }
 
     /// Returns the agent's tunnels that are responding.
     pub(crate) fn live_tunnels_of(&self, agent: AgentId) -> Vec<Arc<AgentTunnel>> {
         let state = self.state.lock();
-        let tunnels = state.members.get(&agent).into_iter().flat_map(|member| &member.tunnels);
-        tunnels.filter(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive).cloned().collect()
+        let tunnels = state
+            .members
+            .get(&agent)
+            .into_iter()
+            .flat_map(|member| &member.tunnels);
+        tunnels
+            .filter(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive)
+            .cloned()
+            .collect()
     }
 
     /// Returns whether the group's voters list the agent as a member. Its own reports do not count.
@@ -382,12 +438,22 @@ impl GroupEntry {
     /// Returns whether an agent that serves `resource` has resolved one of its targets to `address`.
     pub(crate) fn resolves_to(&self, resource: &Name, address: SocketAddr) -> bool {
         let state = self.state.lock();
-        let Some(view) = state.view() else { return false };
-        let Some(known) = view.resources.get(resource) else { return false };
-        let targets = known.resource.targets().filter(|target| target.port() == address.port());
+        let Some(view) = state.view() else {
+            return false;
+        };
+        let Some(known) = view.resources.get(resource) else {
+            return false;
+        };
+        let targets = known
+            .resource
+            .targets()
+            .filter(|target| target.port() == address.port());
         let targets = targets.map(ToString::to_string).collect::<Vec<_>>();
         let ip = address.ip().to_string();
-        let serving = state.members.iter().filter(|(id, _)| view.selects(**id, resource));
+        let serving = state
+            .members
+            .iter()
+            .filter(|(id, _)| view.selects(**id, resource));
         serving
             .filter_map(|(_, member)| member.snapshot())
             .flat_map(|own| &own.self_report.resolved_targets)
@@ -400,7 +466,11 @@ impl GroupEntry {
         let drilled = state.agent_in_drill(Instant::now());
         let members = state.members.iter().map(|(id, member)| {
             let observed = AgentObservation {
-                tunnels: member.tunnels.iter().map(|tunnel| tunnel.observe()).collect(),
+                tunnels: member
+                    .tunnels
+                    .iter()
+                    .map(|tunnel| tunnel.observe())
+                    .collect(),
                 sessions: state.usage.own_sessions(*id),
                 snapshot: member.snapshot().cloned(),
                 arrival: member.arrival,
@@ -409,12 +479,21 @@ impl GroupEntry {
             };
             (*id, observed)
         });
-        GroupObservation { group: self.id, label, view: state.view().cloned(), members: members.collect() }
+        GroupObservation {
+            group: self.id,
+            label,
+            view: state.view().cloned(),
+            members: members.collect(),
+        }
     }
 
     /// Returns the semaphore that decides which of the agent's tunnels runs the control session.
     pub(crate) fn control_session_lock(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
-        self.state.lock().members.get(&agent).map(|member| member.control_lock.clone())
+        self.state
+            .lock()
+            .members
+            .get(&agent)
+            .map(|member| member.control_lock.clone())
     }
 
     pub(crate) fn set_control_client(&self, tunnel: &AgentTunnel, client: ControlClient<Channel>) {
@@ -432,7 +511,16 @@ impl GroupEntry {
 
     /// Returns an agent's control client, whether or not the agent is a member.
     pub(super) fn control_client(&self, agent: AgentId) -> Option<ControlClient<Channel>> {
-        Some(self.state.lock().members.get(&agent)?.control.as_ref()?.1.clone())
+        Some(
+            self.state
+                .lock()
+                .members
+                .get(&agent)?
+                .control
+                .as_ref()?
+                .1
+                .clone(),
+        )
     }
 
     /// Returns the members' control clients, the leader's first. Agents that are not members are left out,
@@ -453,17 +541,24 @@ impl GroupEntry {
 
 impl GroupEntryState {
     fn all_tunnels(&self) -> impl Iterator<Item = &Arc<AgentTunnel>> {
-        self.members.values().flat_map(|member| &member.tunnels).chain(self.lingering.values())
+        self.members
+            .values()
+            .flat_map(|member| &member.tunnels)
+            .chain(self.lingering.values())
     }
 
     fn remove_active_tunnel(&mut self, tunnel: &AgentTunnel) {
-        let Some(member) = self.members.get_mut(&tunnel.agent) else { return };
+        let Some(member) = self.members.get_mut(&tunnel.agent) else {
+            return;
+        };
         member.tunnels.retain(|kept| kept.id != tunnel.id);
         member.control.take_if(|(number, _)| *number == tunnel.id);
         if member.tunnels.is_empty() {
             member.stopped = tunnel.announced_shutdown();
             self.balancer.on_disconnect(tunnel.agent, Instant::now());
-            let known = self.view().is_some_and(|view| view.members.contains_key(&tunnel.agent));
+            let known = self
+                .view()
+                .is_some_and(|view| view.members.contains_key(&tunnel.agent));
             if !known {
                 self.members.remove(&tunnel.agent);
             }
@@ -482,13 +577,22 @@ impl GroupEntryState {
 
     /// Call this whenever an agent reports, connects or disconnects.
     pub(super) fn rebuild_table(&mut self) {
-        let connected = self.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
-        let local: LocalReports<'_> =
-            connected.filter_map(|(id, member)| Some((*id, member.latest.as_deref()?))).collect();
-        let table = self.table.rebuilt(&self.inputs, &local, self.recent_remote_agents(Instant::now()));
+        let connected = self
+            .members
+            .iter()
+            .filter(|(_, member)| !member.tunnels.is_empty());
+        let local: LocalReports<'_> = connected
+            .filter_map(|(id, member)| Some((*id, member.latest.as_deref()?)))
+            .collect();
+        let table = self.table.rebuilt(
+            &self.inputs,
+            &local,
+            self.recent_remote_agents(Instant::now()),
+        );
         if table.config.version() != self.table.config.version() {
             self.pacing.apply_config(&table);
-            self.balancer.retain_resources(|resource| table.resources.contains_key(resource));
+            self.balancer
+                .retain_resources(|resource| table.resources.contains_key(resource));
         }
         if table != *self.table {
             self.table = Arc::new(table);
@@ -528,14 +632,20 @@ impl AgentEntry {
         // If two processes share an identity, the one that started later wins. Otherwise, they would keep
         // closing each other's tunnels.
         let alive = |old: &AgentTunnel| old.liveness_and_draining().0 != Liveness::Dead;
-        let superseded = self.tunnels.iter().any(|old| old.hello.boot_id > new.hello.boot_id && alive(old));
+        let superseded = self
+            .tunnels
+            .iter()
+            .any(|old| old.hello.boot_id > new.hello.boot_id && alive(old));
         if stale || superseded {
             return Err(TunnelAdmissionError::Stale);
         }
         // Tunnels from an earlier boot are dead or soon will be.
         let fenced = |old: &Arc<AgentTunnel>| !same(old) || same_slot(old);
         let kept: Vec<_> = self.tunnels.iter().filter(|old| !fenced(old)).collect();
-        let of_process = kept.iter().filter(|old| old.hello.generation == new.hello.generation).count();
+        let of_process = kept
+            .iter()
+            .filter(|old| old.hello.generation == new.hello.generation)
+            .count();
         if of_process >= MAX_TUNNELS_PER_AGENT || kept.len() >= 2 * MAX_TUNNELS_PER_AGENT {
             return Err(TunnelAdmissionError::TooMany);
         }
@@ -550,7 +660,10 @@ impl AgentEntry {
         let is_new_arrival = self.tunnels.is_empty() || restarted;
         for old in self.tunnels.extract_if(.., |old| fenced(old)) {
             debug!(agent = %old.agent, tunnel = old.id, slot = old.hello.slot, "tunnel replaced by a newer connection");
-            old.handle.close(CloseReason::Fenced, "replaced by a newer connection from the same agent");
+            old.handle.close(
+                CloseReason::Fenced,
+                "replaced by a newer connection from the same agent",
+            );
         }
         Ok(is_new_arrival)
     }

@@ -22,8 +22,8 @@ use warren_core::{
 use warren_store::AgentRecord;
 
 use super::{
-    AgentObservation, AgentUsage, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent,
-    RoutingTable, state_copies::count_u32,
+    AgentObservation, AgentUsage, ConditionSubject, ConditionsBySubject, GroupObservation,
+    RemoteAgent, RoutingTable, state_copies::count_u32,
 };
 use crate::sessions::traffic::GroupStateSample;
 
@@ -56,7 +56,14 @@ pub struct EnrolledAgent {
 impl EnrolledAgent {
     /// Creates an agent of which only the name is known.
     pub const fn named(name: Name) -> Self {
-        Self { name, enrolled_s: 0, last_seen_s: None, not_after_s: 0, cloned: false, ephemeral: false }
+        Self {
+            name,
+            enrolled_s: 0,
+            last_seen_s: None,
+            not_after_s: 0,
+            cloned: false,
+            ephemeral: false,
+        }
     }
 }
 
@@ -98,7 +105,8 @@ impl GroupFacts {
             if record.is_revoked() {
                 self.revoked.insert(record.id);
             } else if record.awaits_approval() {
-                self.awaiting_approval.insert(record.id, record.name.clone());
+                self.awaiting_approval
+                    .insert(record.id, record.name.clone());
             } else if record.is_admitted() {
                 let agent = EnrolledAgent {
                     name: record.name.clone(),
@@ -123,14 +131,23 @@ impl GroupFacts {
 
     /// Returns the conditions that the gateway's tasks have raised for the group. Offline log holders need no
     /// repair if the gateway is about to remove them in favor of a connected agent.
-    fn raised_for_group(&self, view: Option<&RoutingTable>, seen: Option<&ObservedAgents>) -> ConditionSet {
+    fn raised_for_group(
+        &self,
+        view: Option<&RoutingTable>,
+        seen: Option<&ObservedAgents>,
+    ) -> ConditionSet {
         let mut raised = self.raised_for(&ConditionSubject::Group);
         raised.set(
             ConditionKind::GroupLocked,
-            self.locked_by.map(|kind| format!("the {kind} has a lock")).as_deref(),
+            self.locked_by
+                .map(|kind| format!("the {kind} has a lock"))
+                .as_deref(),
         );
         let mut holders = view.into_iter().flat_map(|view| view.members.keys());
-        let mut connected = seen.into_iter().flatten().filter(|(_, agent)| !agent.tunnels.is_empty());
+        let mut connected = seen
+            .into_iter()
+            .flatten()
+            .filter(|(_, agent)| !agent.tunnels.is_empty());
         if raised.contains(ConditionKind::LogHoldersOffline)
             && holders.all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
             && connected.any(|(id, _)| self.is_ephemeral(*id))
@@ -144,11 +161,16 @@ impl GroupFacts {
     /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped being seen.
     fn successor_of(&self, id: AgentId) -> Option<AgentId> {
         let old = self.enrolled.get(&id)?;
-        let namesakes = self.enrolled.iter().filter(|(_, other)| other.name == old.name);
+        let namesakes = self
+            .enrolled
+            .iter()
+            .filter(|(_, other)| other.name == old.name);
         let (newest_id, newest) = namesakes.max_by_key(|(_, other)| other.enrolled_s)?;
-        let overlapped =
-            old.last_seen_s.is_some_and(|seen_s| seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S);
-        (*newest_id != id && newest.enrolled_s >= old.enrolled_s && !overlapped).then_some(*newest_id)
+        let overlapped = old
+            .last_seen_s
+            .is_some_and(|seen_s| seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S);
+        (*newest_id != id && newest.enrolled_s >= old.enrolled_s && !overlapped)
+            .then_some(*newest_id)
     }
 
     /// Judges a certificate that expires at `not_after_s`, where 0 means unknown.
@@ -204,7 +226,10 @@ pub struct HealthSummary {
 
 impl HealthEvaluation {
     pub const fn summary(&self) -> HealthSummary {
-        HealthSummary { group: self.group, online_agents: self.online_agents }
+        HealthSummary {
+            group: self.group,
+            online_agents: self.online_agents,
+        }
     }
 }
 
@@ -223,9 +248,12 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
     let mut ids: BTreeSet<AgentId> = facts.enrolled.keys().copied().collect();
     ids.extend(view.iter().flat_map(|view| view.members.keys()));
     ids.extend(seen.iter().flat_map(|seen| seen.keys()));
-    let remote_agents = observed.map(|observed| find_remote_agents(observed, facts)).unwrap_or_default();
-    let path_failures =
-        view.map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents)).unwrap_or_default();
+    let remote_agents = observed
+        .map(|observed| find_remote_agents(observed, facts))
+        .unwrap_or_default();
+    let path_failures = view
+        .map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents))
+        .unwrap_or_default();
     let health: BTreeMap<_, _> = ids
         .into_iter()
         .map(|id| {
@@ -238,11 +266,18 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
             (id, (member, health))
         })
         .collect();
-    let serving = health.iter().filter(|(_, (_, health))| health.status.is_serving());
+    let serving = health
+        .iter()
+        .filter(|(_, (_, health))| health.status.is_serving());
     let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
-    let resources = view.map(|view| evaluate_resources(view, seen, facts, &serving)).unwrap_or_default();
+    let resources = view
+        .map(|view| evaluate_resources(view, seen, facts, &serving))
+        .unwrap_or_default();
     let inputs = GroupObservations {
-        members: health.values().map(|(member, health)| (member.clone(), health.status)).collect(),
+        members: health
+            .values()
+            .map(|(member, health)| (member.clone(), health.status))
+            .collect(),
         has_reported: view.is_some(),
         quorum: view.is_some_and(|view| view.quorum),
         unreachable_resources: resources.unreachable,
@@ -259,15 +294,24 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         group,
         online_agents: count_u32(online),
         marked_state: GroupStateSample {
-            agents: health.iter().map(|(id, (_, health))| (*id, health.status)).collect(),
+            agents: health
+                .iter()
+                .map(|(id, (_, health))| (*id, health.status))
+                .collect(),
             revision: view.map(|view| view.revision),
             leader: view.and_then(|view| view.leader),
             quorum: inputs.quorum,
         },
         expected_agents: facts.expected_agents,
         conditions: group_conditions(&inputs, group),
-        reachability: health.iter().map(|(id, (member, _))| (*id, member.reachability)).collect(),
-        members: health.into_iter().map(|(id, (_, health))| (id, health)).collect(),
+        reachability: health
+            .iter()
+            .map(|(id, (member, _))| (*id, member.reachability))
+            .collect(),
+        members: health
+            .into_iter()
+            .map(|(id, (_, health))| (id, health))
+            .collect(),
         remote_agents,
         usage: facts.usage.clone(),
         resources: resources.conditions,
@@ -280,9 +324,19 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
 ///
 /// There are none unless some member is connected here. Otherwise this gateway's view is out of date, and it
 /// forwards requests for the group's status.
-fn find_remote_agents(observed: &GroupObservation, facts: &GroupFacts) -> BTreeMap<AgentId, RemoteAgent> {
-    let Some(view) = observed.view.as_deref() else { return BTreeMap::new() };
-    let is_connected = |id| observed.members.get(id).is_some_and(|seen| !seen.tunnels.is_empty());
+fn find_remote_agents(
+    observed: &GroupObservation,
+    facts: &GroupFacts,
+) -> BTreeMap<AgentId, RemoteAgent> {
+    let Some(view) = observed.view.as_deref() else {
+        return BTreeMap::new();
+    };
+    let is_connected = |id| {
+        observed
+            .members
+            .get(id)
+            .is_some_and(|seen| !seen.tunnels.is_empty())
+    };
     if !view.members.keys().any(is_connected) {
         return BTreeMap::new();
     }
@@ -303,54 +357,82 @@ fn member_observations(
     remote: Option<&RemoteAgent>,
 ) -> MemberObservations {
     // What a remote agent reported over an earlier tunnel to this gateway is out of date.
-    let seen = members.and_then(|members| members.get(&id)).filter(|_| remote.is_none());
+    let seen = members
+        .and_then(|members| members.get(&id))
+        .filter(|_| remote.is_none());
     let member = view.and_then(|view| view.members.get(&id));
-    let tunnels = seen.map_or(remote.is_some().into(), |seen| count_u32(seen.tunnels.iter()));
+    let tunnels = seen.map_or(remote.is_some().into(), |seen| {
+        count_u32(seen.tunnels.iter())
+    });
     let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
     let enrolled = facts.enrolled.get(&id);
     let mut reported = snapshot
         .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
         .unwrap_or_default();
-    reported.extend(facts.raised_for(&ConditionSubject::Agent(id)).iter().cloned());
+    reported.extend(
+        facts
+            .raised_for(&ConditionSubject::Agent(id))
+            .iter()
+            .cloned(),
+    );
     if let Some(remote) = remote {
         reported = remote.known_conditions();
     }
     reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
     let usage = facts.usage.get(&id);
-    reported.set(ConditionKind::Ejected, usage.and_then(AgentUsage::describe_ejection).as_deref());
-    reported.set(ConditionKind::Slow, usage.and_then(AgentUsage::describe_slowness).as_deref());
+    reported.set(
+        ConditionKind::Ejected,
+        usage.and_then(AgentUsage::describe_ejection).as_deref(),
+    );
+    reported.set(
+        ConditionKind::Slow,
+        usage.and_then(AgentUsage::describe_slowness).as_deref(),
+    );
     // Either source may not have heard of the latest renewal yet.
     let not_after_s = snapshot
         .map_or(0, |own| own.self_report.certificate_expires_s)
         .max(enrolled.map_or(0, |agent| agent.not_after_s));
     // Until a connected agent has reported, its record may be older than its certificate.
     let is_certificate_known = tunnels == 0 || snapshot.is_some();
-    let successor = if tunnels == 0 { facts.successor_of(id) } else { None };
+    let successor = if tunnels == 0 {
+        facts.successor_of(id)
+    } else {
+        None
+    };
     MemberObservations {
         admin_state: member.map(|member| member.admin_state),
         tunnels_serving: seen.map_or(tunnels, AgentObservation::serving_tunnels),
         tunnels,
         draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
-        in_drill: seen.is_some_and(|seen| seen.in_drill) || remote.is_some_and(|remote| remote.in_drill),
+        in_drill: seen.is_some_and(|seen| seen.in_drill)
+            || remote.is_some_and(|remote| remote.in_drill),
         health: member.map_or(HealthState::Up, |member| member.health.status),
-        reachability: member.and(view).map(|view| peer_reachability(view, members, id)).unwrap_or_default(),
+        reachability: member
+            .and(view)
+            .map(|view| peer_reachability(view, members, id))
+            .unwrap_or_default(),
         usage: snapshot.map(|own| own.usage).unwrap_or_default(),
         resources_down: 0,
-        revisions_behind: view
-            .zip(snapshot)
-            .map_or(0, |(view, own)| view.installed_revision.saturating_sub(own.config.revision)),
+        revisions_behind: view.zip(snapshot).map_or(0, |(view, own)| {
+            view.installed_revision.saturating_sub(own.config.revision)
+        }),
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
         reported,
         revoked: facts.revoked.contains(&id),
         cloned: enrolled.is_some_and(|agent| agent.cloned),
         successor,
-        is_removal_automatic: facts.is_ephemeral(id) && successor.is_some_and(|new| facts.is_ephemeral(new)),
+        is_removal_automatic: facts.is_ephemeral(id)
+            && successor.is_some_and(|new| facts.is_ephemeral(new)),
         certificate: facts.certificate_state(if is_certificate_known { not_after_s } else { 0 }),
     }
 }
 
 /// Summarizes what the other connected members report about agent `id`.
-fn peer_reachability(view: &RoutingTable, members: Option<&ObservedAgents>, id: AgentId) -> PeerReachability {
+fn peer_reachability(
+    view: &RoutingTable,
+    members: Option<&ObservedAgents>,
+    id: AgentId,
+) -> PeerReachability {
     let others = members.into_iter().flatten().filter(|(other, seen)| {
         **other != id && view.members.contains_key(*other) && seen.serving_tunnels() > 0
     });
@@ -358,26 +440,44 @@ fn peer_reachability(view: &RoutingTable, members: Option<&ObservedAgents>, id: 
         let own = seen.snapshot.as_deref()?;
         Some((own.reachable_peers.as_ref()?, &own.exited_peers))
     });
-    reports.fold(PeerReachability::default(), |sum, (reachable, exited)| PeerReachability {
-        reachable_from: sum.reachable_from + u32::from(reachable.contains(&id)),
-        peers_reporting: sum.peers_reporting + 1,
-        exit_reports: sum.exit_reports + u32::from(exited.contains(&id)),
+    reports.fold(PeerReachability::default(), |sum, (reachable, exited)| {
+        PeerReachability {
+            reachable_from: sum.reachable_from + u32::from(reachable.contains(&id)),
+            peers_reporting: sum.peers_reporting + 1,
+            exit_reports: sum.exit_reports + u32::from(exited.contains(&id)),
+        }
     })
 }
 
 /// Returns each resource that is down for some agents, with those agents.
 fn agents_down_by_resource(view: &RoutingTable) -> BTreeMap<&Name, BTreeSet<AgentId>> {
     let mut down_by_resource: BTreeMap<&Name, BTreeSet<AgentId>> = BTreeMap::new();
-    let down = view.resource_health.iter().filter(|(_, health)| health.status == HealthState::Down);
-    for ((member, resource), _) in down.filter(|((_, resource), _)| view.resources.contains_key(resource)) {
-        down_by_resource.entry(resource).or_default().insert(*member);
+    let down = view
+        .resource_health
+        .iter()
+        .filter(|(_, health)| health.status == HealthState::Down);
+    for ((member, resource), _) in
+        down.filter(|((_, resource), _)| view.resources.contains_key(resource))
+    {
+        down_by_resource
+            .entry(resource)
+            .or_default()
+            .insert(*member);
     }
     down_by_resource
 }
 
 /// Returns the agents among `agents` that the resource selects.
-fn selected_agents(view: &RoutingTable, resource: &Name, agents: &BTreeSet<AgentId>) -> Vec<AgentId> {
-    agents.iter().copied().filter(|id| view.selects(*id, resource)).collect()
+fn selected_agents(
+    view: &RoutingTable,
+    resource: &Name,
+    agents: &BTreeSet<AgentId>,
+) -> Vec<AgentId> {
+    agents
+        .iter()
+        .copied()
+        .filter(|id| view.selects(*id, resource))
+        .collect()
 }
 
 /// Counts, for each agent, the resources that it cannot reach although another serving agent can. A target
@@ -387,7 +487,10 @@ fn count_unreachable_resources_by_agent(
     seen: Option<&ObservedAgents>,
     remote: &BTreeMap<AgentId, RemoteAgent>,
 ) -> BTreeMap<AgentId, u32> {
-    let serving = seen.into_iter().flatten().filter(|(_, member)| member.serving_tunnels() > 0);
+    let serving = seen
+        .into_iter()
+        .flatten()
+        .filter(|(_, member)| member.serving_tunnels() > 0);
     let serving: BTreeSet<AgentId> = serving
         .map(|(id, _)| id)
         .chain(remote.keys())
@@ -397,7 +500,10 @@ fn count_unreachable_resources_by_agent(
     let mut path_failures = BTreeMap::new();
     for (resource, down) in agents_down_by_resource(view) {
         let selected = selected_agents(view, resource, &serving);
-        if selected.iter().any(|id| view.resource_status(*id, resource) == HealthState::Up) {
+        if selected
+            .iter()
+            .any(|id| view.resource_status(*id, resource) == HealthState::Up)
+        {
             for member in selected.into_iter().filter(|id| down.contains(id)) {
                 *path_failures.entry(member).or_default() += 1;
             }
@@ -429,19 +535,34 @@ fn evaluate_resources(
     result.failing_targets = collect_failing_targets(view, seen, &facts.remote_agents, serving);
     for (name, known) in view.resources.iter() {
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
-        conditions.set(ConditionKind::ResourceLocked, facts.locked_resources.contains(name).then_some(""));
+        conditions.set(
+            ConditionKind::ResourceLocked,
+            facts.locked_resources.contains(name).then_some(""),
+        );
         // Callers do not use a port that is closed on purpose.
-        if let Some(error) = facts.port_errors.get(name).filter(|_| !known.resource.is_port_closed()) {
+        if let Some(error) = facts
+            .port_errors
+            .get(name)
+            .filter(|_| !known.resource.is_port_closed())
+        {
             conditions.raise(ConditionKind::PortUnavailable, error);
             result.unavailable_ports += 1;
         }
         let selected = selected_agents(view, name, serving);
         // A resource that selects a single agent has no failover by design.
-        let has_failover = || view.members.keys().filter(|id| view.selects(**id, name)).nth(1).is_some();
+        let has_failover = || {
+            view.members
+                .keys()
+                .filter(|id| view.selects(**id, name))
+                .nth(1)
+                .is_some()
+        };
         let is_down = |id: &&AgentId| match known.resource.probe {
             // Without health checks, a failed session makes a target suspect, and nothing makes it down.
             HealthCheckMode::Off => view.resource_status(**id, name) != HealthState::Up,
-            _ => down_by_resource.get(name).is_some_and(|down| down.contains(*id)),
+            _ => down_by_resource
+                .get(name)
+                .is_some_and(|down| down.contains(*id)),
         };
         conditions.set(
             ConditionKind::FoldersDiffer,
@@ -460,7 +581,8 @@ fn evaluate_resources(
                 }
                 for id in selected {
                     let own = seen.and_then(|seen| seen.get(&id)?.snapshot.as_deref());
-                    let code = own.and_then(|own| own.self_report.resource_conditions.get(name.as_str()));
+                    let code =
+                        own.and_then(|own| own.self_report.resource_conditions.get(name.as_str()));
                     let kind = code.and_then(|code| ConditionKind::from_code(code));
                     let health = view.resource_health.get(&(id, name.clone()));
                     let detail = health.map_or("", |health| health.detail.as_str());
@@ -470,8 +592,15 @@ fn evaluate_resources(
             1 if serving.len() > 1 && has_failover() => result.single_agent += 1,
             _ => {}
         }
-        if let Some(failing) = result.failing_targets.get(name).filter(|_| conditions.is_ready()) {
-            conditions.set(ConditionKind::SomeTargetsDown, describe_down_targets(failing).as_deref());
+        if let Some(failing) = result
+            .failing_targets
+            .get(name)
+            .filter(|_| conditions.is_ready())
+        {
+            conditions.set(
+                ConditionKind::SomeTargetsDown,
+                describe_down_targets(failing).as_deref(),
+            );
         }
         if !conditions.is_empty() {
             result.conditions.insert(name.clone(), conditions);
@@ -500,14 +629,21 @@ fn describe_wrong_folders(
 
 /// Names the agents that a resource selects, none of which is serving, and says why.
 fn describe_selection(view: &RoutingTable, name: &Name, resource: &Resource) -> String {
-    let selected = view.members.iter().filter(|(id, _)| view.selects(**id, name));
+    let selected = view
+        .members
+        .iter()
+        .filter(|(id, _)| view.selects(**id, name));
     let describe = selected.map(|(_, member)| match member.admin_state {
         MemberAdminState::Enabled => format!("{} is unavailable", member.name),
         MemberAdminState::Draining => format!("{} is drained", member.name),
         MemberAdminState::Disabled => format!("{} is disabled", member.name),
     });
     let agents: Vec<String> = describe.collect();
-    if agents.is_empty() { format!("no agent matches `{}`", resource.agents) } else { agents.join(", ") }
+    if agents.is_empty() {
+        format!("no agent matches `{}`", resource.agents)
+    } else {
+        agents.join(", ")
+    }
 }
 
 /// What the gateway remembers between health evaluations of a group.
@@ -529,13 +665,19 @@ impl HealthTracker {
     }
 
     pub(super) fn is_evaluated_within(&self, max_age_ms: u64, now_ms: u64) -> bool {
-        self.latest.is_some_and(|(_, at_ms, _)| now_ms.abs_diff(at_ms) < max_age_ms)
+        self.latest
+            .is_some_and(|(_, at_ms, _)| now_ms.abs_diff(at_ms) < max_age_ms)
     }
 
-    pub(super) fn record(&mut self, evaluation: HealthEvaluation, now_ms: u64) -> GroupHealthReport {
+    pub(super) fn record(
+        &mut self,
+        evaluation: HealthEvaluation,
+        now_ms: u64,
+    ) -> GroupHealthReport {
         self.latest = Some((evaluation.summary(), now_ms, self.facts.enrolled.len()));
         self.marked_state.clone_from(&evaluation.marked_state);
-        self.members.retain(|id, _| evaluation.members.contains_key(id));
+        self.members
+            .retain(|id, _| evaluation.members.contains_key(id));
         self.facts.raised.retain(|subject, _| match subject {
             ConditionSubject::Agent(id) => evaluation.members.contains_key(id),
             ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
@@ -546,7 +688,11 @@ impl HealthTracker {
             let since = self.members.entry(*id).or_default();
             (*id, since.record(&health.status, now_ms))
         });
-        GroupHealthReport { since_ms, members_since_ms: members.collect(), evaluation }
+        GroupHealthReport {
+            since_ms,
+            members_since_ms: members.collect(),
+            evaluation,
+        }
     }
 }
 
@@ -577,10 +723,22 @@ mod tests {
 
     fn observed_group(view: &TestGroup, members: [(bool, Option<&[u64]>); 3]) -> GroupObservation {
         let member = |(connected, hears): (bool, Option<&[u64]>)| {
-            let reachable_peers = hears.map(|hears| hears.iter().copied().map(test_agent_id).collect());
-            let tunnels = if connected { vec![live_tunnel()] } else { Vec::new() };
-            let snapshot = Snapshot { reachable_peers, ..view.snapshot.clone() };
-            AgentObservation { tunnels, snapshot: Some(Arc::new(snapshot)), ..Default::default() }
+            let reachable_peers =
+                hears.map(|hears| hears.iter().copied().map(test_agent_id).collect());
+            let tunnels = if connected {
+                vec![live_tunnel()]
+            } else {
+                Vec::new()
+            };
+            let snapshot = Snapshot {
+                reachable_peers,
+                ..view.snapshot.clone()
+            };
+            AgentObservation {
+                tunnels,
+                snapshot: Some(Arc::new(snapshot)),
+                ..Default::default()
+            }
         };
         let members = (1..).map(test_agent_id).zip(members.map(member)).collect();
         GroupObservation {
@@ -598,7 +756,10 @@ mod tests {
         for (number, status) in (1..).zip(reported) {
             view.snapshot.resource_health.insert(
                 (test_agent_id(number), name("db")),
-                ReportedHealth { status, ..ReportedHealth::default() },
+                ReportedHealth {
+                    status,
+                    ..ReportedHealth::default()
+                },
             );
         }
         let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
@@ -616,16 +777,32 @@ mod tests {
             evaluation.members[&test_agent_id(3)].clone()
         };
         let table: [(_, &str); 4] = [
-            ([(true, Some(&[2][..])), (true, Some(&[1])), (false, None)], "unreachable from 2 peers"),
-            ([(true, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "reachable from 1 of 2 peers"),
+            (
+                [(true, Some(&[2][..])), (true, Some(&[1])), (false, None)],
+                "unreachable from 2 peers",
+            ),
+            (
+                [(true, Some(&[2, 3])), (true, Some(&[1])), (false, None)],
+                "reachable from 1 of 2 peers",
+            ),
             // The report of an agent without a tunnel is stale and does not count.
-            ([(false, Some(&[2, 3])), (true, Some(&[1])), (false, None)], "unreachable from 1 peer"),
-            ([(true, None), (true, None), (false, None)], "no peers are available"),
+            (
+                [(false, Some(&[2, 3])), (true, Some(&[1])), (false, None)],
+                "unreachable from 1 peer",
+            ),
+            (
+                [(true, None), (true, None), (false, None)],
+                "no peers are available",
+            ),
         ];
         for (members, expected) in table {
             let health_of_third = health_of_third(members);
             assert_eq!(health_of_third.status, MemberStatus::NoResponse);
-            assert!(health_of_third.reason.contains(expected), "{} {expected}", health_of_third.reason);
+            assert!(
+                health_of_third.reason.contains(expected),
+                "{} {expected}",
+                health_of_third.reason
+            );
         }
         let cut_off = health_of_third([(true, Some(&[2])), (true, Some(&[1])), (true, Some(&[]))]);
         assert_eq!(cut_off.status, MemberStatus::Degraded, "{}", cut_off.reason);
@@ -634,23 +811,52 @@ mod tests {
     #[test]
     fn agent_at_a_peer_gateway_has_the_status_that_the_peer_reports() {
         let of_third = |members, conditions: &[&str]| {
-            let conditions = conditions.iter().map(|code| ((*code).to_owned(), String::new())).collect();
-            let remote_agents = [(test_agent_id(3), RemoteAgent { conditions, ..Default::default() })].into();
+            let conditions = conditions
+                .iter()
+                .map(|code| ((*code).to_owned(), String::new()))
+                .collect();
+            let remote_agents = [(
+                test_agent_id(3),
+                RemoteAgent {
+                    conditions,
+                    ..Default::default()
+                },
+            )]
+            .into();
             let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
-            let evaluation =
-                evaluate_group(Some(&observed), &GroupFacts { remote_agents, ..Default::default() });
+            let evaluation = evaluate_group(
+                Some(&observed),
+                &GroupFacts {
+                    remote_agents,
+                    ..Default::default()
+                },
+            );
             let third = &evaluation.members[&test_agent_id(3)];
-            (third.status, third.conditions.contains(ConditionKind::ViaPeerGateway), evaluation.group.status)
+            (
+                third.status,
+                third.conditions.contains(ConditionKind::ViaPeerGateway),
+                evaluation.group.status,
+            )
         };
         let split = [(true, None), (true, None), (false, None)];
         assert_eq!(
             of_third(split, &["from_a_later_version"]),
             (MemberStatus::Active, true, GroupHealth::Healthy)
         );
-        assert_eq!(of_third(split, &["disk_unwritable"]).0, MemberStatus::Degraded);
+        assert_eq!(
+            of_third(split, &["disk_unwritable"]).0,
+            MemberStatus::Degraded
+        );
         let local = of_third([(true, None); 3], &["disk_unwritable"]);
-        assert_eq!(local, (MemberStatus::Active, false, GroupHealth::Healthy), "its own tunnel decides");
-        assert_eq!(of_third([(false, None); 3], &[]), (MemberStatus::NoResponse, false, GroupHealth::Down));
+        assert_eq!(
+            local,
+            (MemberStatus::Active, false, GroupHealth::Healthy),
+            "its own tunnel decides"
+        );
+        assert_eq!(
+            of_third([(false, None); 3], &[]),
+            (MemberStatus::NoResponse, false, GroupHealth::Down)
+        );
     }
 
     #[test]
@@ -658,7 +864,10 @@ mod tests {
         let reports = [(true, None), (true, None), (true, Some(&[][..]))];
         let observed = observed_group(&group_at(1, &[1, 2], &[]), reports);
         let evaluation = evaluate_group(Some(&observed), &Default::default());
-        assert_eq!(evaluation.reachability[&test_agent_id(1)].peers_reporting, 0);
+        assert_eq!(
+            evaluation.reachability[&test_agent_id(1)].peers_reporting,
+            0
+        );
     }
 
     #[test]
@@ -666,13 +875,21 @@ mod tests {
         let of = |down: &[u64]| {
             let mut view = group_at(1, &[1, 2, 3], &["db"]);
             for number in down {
-                let reported = ReportedHealth { status: HealthState::Down, ..ReportedHealth::default() };
-                view.snapshot.resource_health.insert((test_agent_id(*number), name("db")), reported);
+                let reported = ReportedHealth {
+                    status: HealthState::Down,
+                    ..ReportedHealth::default()
+                };
+                view.snapshot
+                    .resource_health
+                    .insert((test_agent_id(*number), name("db")), reported);
             }
-            evaluate_group(Some(&observed_group(&view, [(true, None); 3])), &Default::default())
-                .group
-                .reason
-                .as_str()
+            evaluate_group(
+                Some(&observed_group(&view, [(true, None); 3])),
+                &Default::default(),
+            )
+            .group
+            .reason
+            .as_str()
         };
         assert_eq!(of(&[1]), "all_agents_serving");
         assert_eq!(of(&[1, 2]), "resources_at_risk");
@@ -683,11 +900,22 @@ mod tests {
     fn resource_conditions_name_the_cause() {
         let mut view = group_at(1, &[1, 2, 3], &["db", "web"]);
         for number in 1..=3 {
-            let reported = ReportedHealth { status: HealthState::Down, ..ReportedHealth::default() };
-            view.snapshot.resource_health.insert((test_agent_id(number), name("db")), reported);
+            let reported = ReportedHealth {
+                status: HealthState::Down,
+                ..ReportedHealth::default()
+            };
+            view.snapshot
+                .resource_health
+                .insert((test_agent_id(number), name("db")), reported);
         }
-        view.snapshot.self_report.resource_conditions.insert("db".into(), "egress_denied".into());
-        let facts = GroupFacts { port_errors: [(name("web"), "in use".into())].into(), ..Default::default() };
+        view.snapshot
+            .self_report
+            .resource_conditions
+            .insert("db".into(), "egress_denied".into());
+        let facts = GroupFacts {
+            port_errors: [(name("web"), "in use".into())].into(),
+            ..Default::default()
+        };
         let evaluation = evaluate_group(Some(&observed_group(&view, [(true, None); 3])), &facts);
         let worst = |resource| evaluation.resources[&name(resource)].worst().unwrap().kind;
         assert_eq!(
@@ -701,19 +929,39 @@ mod tests {
     fn down_target_of_a_served_resource_is_a_warning_but_a_standby_is_not() {
         let evaluate = |code: &str, is_configured: bool| {
             let mut view = group_at(1, &[1, 2, 3], &["db"]);
-            let configured = view.table().resources.get(&name("db")).unwrap().resource.kind.to_string();
-            view.snapshot.self_report.failing_targets.push(warren_api::v1::ReportedTargetFailure {
-                resource: "db".into(),
-                target: if is_configured { configured } else { "other:1".into() },
-                code: code.into(),
-                message: String::new(),
-            });
+            let configured = view
+                .table()
+                .resources
+                .get(&name("db"))
+                .unwrap()
+                .resource
+                .kind
+                .to_string();
+            view.snapshot
+                .self_report
+                .failing_targets
+                .push(warren_api::v1::ReportedTargetFailure {
+                    resource: "db".into(),
+                    target: if is_configured {
+                        configured
+                    } else {
+                        "other:1".into()
+                    },
+                    code: code.into(),
+                    message: String::new(),
+                });
             let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
             let evaluation = evaluate_group(Some(&observed), &Default::default());
-            let worst = evaluation.resources.get(&name("db")).map(|set| set.worst().unwrap().kind);
+            let worst = evaluation
+                .resources
+                .get(&name("db"))
+                .map(|set| set.worst().unwrap().kind);
             (evaluation.failing_targets.values().flatten().count(), worst)
         };
-        assert_eq!(evaluate("target_down", true), (2, Some(ConditionKind::SomeTargetsDown)));
+        assert_eq!(
+            evaluate("target_down", true),
+            (2, Some(ConditionKind::SomeTargetsDown))
+        );
         assert_eq!(evaluate("target_not_writable", true), (2, None));
         assert_eq!(evaluate("target_down", false), (0, None));
     }
@@ -721,13 +969,27 @@ mod tests {
     #[test]
     fn namesakes_that_ran_side_by_side_do_not_replace_each_other() {
         let successor = |last_seen_s, of| {
-            let old = EnrolledAgent { enrolled_s: 10, last_seen_s, ..EnrolledAgent::named(name("a")) };
-            let new = EnrolledAgent { enrolled_s: 1_000, ..EnrolledAgent::named(name("a")) };
+            let old = EnrolledAgent {
+                enrolled_s: 10,
+                last_seen_s,
+                ..EnrolledAgent::named(name("a"))
+            };
+            let new = EnrolledAgent {
+                enrolled_s: 1_000,
+                ..EnrolledAgent::named(name("a"))
+            };
             let enrolled = [(test_agent_id(1), old), (test_agent_id(2), new)].into();
-            GroupFacts { enrolled, ..Default::default() }.successor_of(test_agent_id(of))
+            GroupFacts {
+                enrolled,
+                ..Default::default()
+            }
+            .successor_of(test_agent_id(of))
         };
         assert_eq!(successor(Some(990), 1), Some(test_agent_id(2)));
-        assert_eq!([successor(Some(5_000), 1), successor(Some(990), 2)], [None; 2]);
+        assert_eq!(
+            [successor(Some(5_000), 1), successor(Some(990), 2)],
+            [None; 2]
+        );
     }
 
     #[test]
@@ -749,14 +1011,25 @@ mod tests {
                 .entry(ConditionSubject::Group)
                 .or_default()
                 .raise(ConditionKind::LogHoldersOffline, "");
-            let observed =
-                observed_group(&group_at(1, &[1], &[]), [(false, None), (true, None), (false, None)]);
+            let observed = observed_group(
+                &group_at(1, &[1], &[]),
+                [(false, None), (true, None), (false, None)],
+            );
             let evaluation = evaluate_group(Some(&observed), &facts);
-            [&evaluation.conditions, &evaluation.members[&test_agent_id(1)].conditions]
-                .map(|set| set.worst().unwrap().kind.code())
+            [
+                &evaluation.conditions,
+                &evaluation.members[&test_agent_id(1)].conditions,
+            ]
+            .map(|set| set.worst().unwrap().kind.code())
         };
-        assert_eq!(worst(true, true), ["all_agents_being_replaced", "being_replaced"]);
-        assert_eq!([worst(true, false), worst(false, true)], [["log_holders_offline", "replaced"]; 2]);
+        assert_eq!(
+            worst(true, true),
+            ["all_agents_being_replaced", "being_replaced"]
+        );
+        assert_eq!(
+            [worst(true, false), worst(false, true)],
+            [["log_holders_offline", "replaced"]; 2]
+        );
     }
 
     #[test]
@@ -765,12 +1038,22 @@ mod tests {
             members: BTreeMap::new(),
             ..observed_group(&group_at(1, &[1], &[]), [(false, None); 3])
         };
-        let agent = EnrolledAgent { not_after_s: 5, ..EnrolledAgent::named(name("a")) };
-        let facts =
-            GroupFacts { enrolled: [(test_agent_id(1), agent)].into(), now_s: 9, ..Default::default() };
+        let agent = EnrolledAgent {
+            not_after_s: 5,
+            ..EnrolledAgent::named(name("a"))
+        };
+        let facts = GroupFacts {
+            enrolled: [(test_agent_id(1), agent)].into(),
+            now_s: 9,
+            ..Default::default()
+        };
         let member = &evaluate_group(Some(&observed), &facts).members[&test_agent_id(1)];
         assert_eq!(member.status, MemberStatus::NoResponse);
-        assert!(member.conditions.contains(ConditionKind::CertificateExpired));
+        assert!(
+            member
+                .conditions
+                .contains(ConditionKind::CertificateExpired)
+        );
     }
 
     #[test]
@@ -779,7 +1062,8 @@ mod tests {
         let mut at = |connected: bool, now_ms| {
             let members = [(true, None), (true, None), (connected, None)];
             let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
-            let report = tracker.record(evaluate_group(Some(&observed), &Default::default()), now_ms);
+            let report =
+                tracker.record(evaluate_group(Some(&observed), &Default::default()), now_ms);
             (
                 report.since_ms,
                 report.members_since_ms[&test_agent_id(3)],
@@ -796,7 +1080,10 @@ mod tests {
     fn evaluation_is_reused_while_recent_and_agent_count_matches() {
         let mut tracker = HealthTracker::default();
         assert_eq!(tracker.fresh_assessment(0, 0), None);
-        let health = tracker.record(evaluate_group(None, &Default::default()), 5_000).evaluation.summary();
+        let health = tracker
+            .record(evaluate_group(None, &Default::default()), 5_000)
+            .evaluation
+            .summary();
         assert_eq!(tracker.fresh_assessment(0, 7_000), Some(health));
         assert_eq!(
             [

@@ -58,11 +58,17 @@ pub(super) struct GatewayHealthFacts {
 impl<'a> HealthRegistry<'a> {
     /// Sets the lifetime of agent certificates, which determines when a renewal is overdue.
     pub fn set_certificate_lifetime(self, lifetime: Duration) {
-        self.facts().certificate_lifetime_s.store(lifetime.as_secs(), Relaxed);
+        self.facts()
+            .certificate_lifetime_s
+            .store(lifetime.as_secs(), Relaxed);
     }
 
     /// Caches the group's agents from the store.
-    pub fn set_enrolled_agents<'r>(self, group: GroupId, agents: impl IntoIterator<Item = &'r AgentRecord>) {
+    pub fn set_enrolled_agents<'r>(
+        self,
+        group: GroupId,
+        agents: impl IntoIterator<Item = &'r AgentRecord>,
+    ) {
         self.registry
             .get_or_create_group(group)
             .with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter()));
@@ -70,9 +76,16 @@ impl<'a> HealthRegistry<'a> {
 
     /// Returns the cached names of the group's admitted agents.
     pub fn agent_names(self, group: GroupId) -> BTreeMap<AgentId, Name> {
-        self.registry.get_or_create_group(group).with_health_tracker(|tracker| {
-            tracker.facts.enrolled.iter().map(|(id, agent)| (*id, agent.name.clone())).collect()
-        })
+        self.registry
+            .get_or_create_group(group)
+            .with_health_tracker(|tracker| {
+                tracker
+                    .facts
+                    .enrolled
+                    .iter()
+                    .map(|(id, agent)| (*id, agent.name.clone()))
+                    .collect()
+            })
     }
 
     /// Records only a group's expected number of agents.
@@ -83,14 +96,19 @@ impl<'a> HealthRegistry<'a> {
 
     /// Returns the number of agents that the group should have, or 0 if that is not set.
     pub(crate) fn expected_agents(self, group: GroupId) -> u32 {
-        self.registry
-            .get_group(group)
-            .map_or(0, |entry| entry.with_health_tracker(|tracker| tracker.facts.expected_agents))
+        self.registry.get_group(group).map_or(0, |entry| {
+            entry.with_health_tracker(|tracker| tracker.facts.expected_agents)
+        })
     }
 
     /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
     /// number of `enrolled` agents.
-    pub fn cached_group_health(self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<HealthSummary> {
+    pub fn cached_group_health(
+        self,
+        group: GroupId,
+        enrolled: usize,
+        now_ms: u64,
+    ) -> Option<HealthSummary> {
         self.registry
             .get_group(group)?
             .with_health_tracker(|tracker| tracker.fresh_assessment(enrolled, now_ms))
@@ -104,9 +122,14 @@ impl<'a> HealthRegistry<'a> {
         let remote_agents = group.state.lock().agents_at_peers(Instant::now());
         let usage = group.state.lock().total_usage(Instant::now());
         let policy = group.policy();
-        let mut covering =
-            policy.customer.map(LockTarget::Customer).into_iter().chain([LockTarget::Group(group.id)]);
-        let locked_by = covering.find(|target| policy.locks.contains(target)).map(|target| target.kind());
+        let mut covering = policy
+            .customer
+            .map(LockTarget::Customer)
+            .into_iter()
+            .chain([LockTarget::Group(group.id)]);
+        let locked_by = covering
+            .find(|target| policy.locks.contains(target))
+            .map(|target| target.kind());
         group.with_health_tracker(|tracker| {
             let facts = &mut tracker.facts;
             facts.usage = usage;
@@ -124,7 +147,12 @@ impl<'a> HealthRegistry<'a> {
 
     /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the state whose
     /// changes the traffic history marks.
-    pub fn refresh_health(self, group: GroupId, max_age_ms: u64, now_ms: u64) -> Option<GroupStateSample> {
+    pub fn refresh_health(
+        self,
+        group: GroupId,
+        max_age_ms: u64,
+        now_ms: u64,
+    ) -> Option<GroupStateSample> {
         let entry = self.registry.get_group(group)?;
         if !entry.with_health_tracker(|tracker| tracker.is_evaluated_within(max_age_ms, now_ms)) {
             self.evaluate_health(group, now_ms);
@@ -141,11 +169,15 @@ impl<'a> HealthRegistry<'a> {
     pub(crate) fn set_port_errors(self, errors: PortErrors) {
         let described = errors.iter().flat_map(|(group, errors)| {
             let label = self.registry.directory().group_label(*group);
-            errors.iter().map(move |(resource, error)| format!("{label}/{resource} ({error})"))
+            errors
+                .iter()
+                .map(move |(resource, error)| format!("{label}/{resource} ({error})"))
         });
         let described: Vec<_> = described.take(MAX_NAMED_PORTS).collect();
         let detail = (!described.is_empty()).then(|| described.join(", "));
-        self.facts().conditions.set(ConditionKind::ResourcePortsUnavailable, detail.as_deref());
+        self.facts()
+            .conditions
+            .set(ConditionKind::ResourcePortsUnavailable, detail.as_deref());
         *self.facts().port_errors.write() = errors;
     }
 
@@ -155,8 +187,21 @@ impl<'a> HealthRegistry<'a> {
     }
 
     fn port_errors_of_group(self, group: GroupId) -> BTreeMap<Name, String> {
-        let mut errors = self.facts().peer_port_errors.read().get(&group).cloned().unwrap_or_default();
-        errors.extend(self.facts().port_errors.read().get(&group).cloned().unwrap_or_default());
+        let mut errors = self
+            .facts()
+            .peer_port_errors
+            .read()
+            .get(&group)
+            .cloned()
+            .unwrap_or_default();
+        errors.extend(
+            self.facts()
+                .port_errors
+                .read()
+                .get(&group)
+                .cloned()
+                .unwrap_or_default(),
+        );
         errors
     }
 
@@ -174,7 +219,9 @@ impl<'a> HealthRegistry<'a> {
         kind: ConditionKind,
         detail: Option<&str>,
     ) {
-        let Some(entry) = self.registry.get_group(group) else { return };
+        let Some(entry) = self.registry.get_group(group) else {
+            return;
+        };
         let was_raised = entry.with_health_tracker(|tracker| {
             let conditions = tracker.facts.raised.entry(subject.clone()).or_default();
             let was_raised = conditions.contains(kind);

@@ -18,21 +18,29 @@ impl InboundPacing {
     /// Applies the limits in `view`, also to the open sessions that are already paced.
     pub(super) fn apply_config(&mut self, view: &RoutingTable) {
         let of_group = view.config.group_settings().bandwidth;
-        let resources = view.resources.iter().map(|(name, entry)| (Some(name), entry.resource.bandwidth));
+        let resources = view
+            .resources
+            .iter()
+            .map(|(name, entry)| (Some(name), entry.resource.bandwidth));
         let mut previous = std::mem::take(&mut self.0);
         for (resource, limit) in resources.chain([(None, of_group)]) {
-            let Some(rate) = limit.bytes_per_second(TrafficDirection::Inbound) else { continue };
+            let Some(rate) = limit.bytes_per_second(TrafficDirection::Inbound) else {
+                continue;
+            };
             let key = resource.cloned();
             let shapers = previous.remove(&key).unwrap_or_default();
             shapers.send.set_rate(Some(rate));
             self.0.insert(key, shapers);
         }
-        previous.values().for_each(|shapers| shapers.send.set_rate(None));
+        previous
+            .values()
+            .for_each(|shapers| shapers.send.set_rate(None));
     }
 
     /// Returns the resource's and the group's shapers, unless neither has a limit.
     pub(super) fn shapers_for(&self, resource: &Name) -> Option<(ShaperPair, ShaperPair)> {
         let [own, group] = [Some(resource.clone()), None].map(|key| self.0.get(&key).cloned());
-        (own.is_some() || group.is_some()).then(|| (own.unwrap_or_default(), group.unwrap_or_default()))
+        (own.is_some() || group.is_some())
+            .then(|| (own.unwrap_or_default(), group.unwrap_or_default()))
     }
 }

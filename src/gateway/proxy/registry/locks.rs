@@ -35,15 +35,20 @@ impl GroupLocks {
     }
 
     pub(super) fn resources_of(&self, group: GroupId) -> impl Iterator<Item = &Name> {
-        self.of_tenant.iter().filter_map(move |target| match target {
-            LockTarget::Resource(own, name) if *own == group => Some(name),
-            _ => None,
-        })
+        self.of_tenant
+            .iter()
+            .filter_map(move |target| match target {
+                LockTarget::Resource(own, name) if *own == group => Some(name),
+                _ => None,
+            })
     }
 
     #[cfg(test)]
     pub(crate) fn of(target: LockTarget) -> Self {
-        Self { of_tenant: Arc::new([target].into()), ..Self::default() }
+        Self {
+            of_tenant: Arc::new([target].into()),
+            ..Self::default()
+        }
     }
 }
 
@@ -62,7 +67,9 @@ impl Registry {
         }
         if *table.by_tenant.lock() != by_tenant {
             *table.by_tenant.lock() = by_tenant;
-            self.all_groups().iter().for_each(|group| self.apply_locks(group));
+            self.all_groups()
+                .iter()
+                .for_each(|group| self.apply_locks(group));
         }
         Ok(())
     }
@@ -72,7 +79,10 @@ impl Registry {
         let by_tenant = self.inner.locks.by_tenant.lock();
         let locks_of = |tenant| by_tenant.get(&tenant).cloned().unwrap_or_default();
         let tenant = Tenant::of_group(group.id, group.customer());
-        let locks = GroupLocks { of_tenant: locks_of(Some(tenant)), of_global_callers: locks_of(None) };
+        let locks = GroupLocks {
+            of_tenant: locks_of(Some(tenant)),
+            of_global_callers: locks_of(None),
+        };
         if group.policy().locks != locks {
             group.update_policy(|policy| policy.locks = locks);
         }

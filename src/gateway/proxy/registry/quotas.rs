@@ -19,7 +19,10 @@ pub struct QuotaTable {
 impl QuotaTable {
     /// Sets the limits from the gateway's config. Unless that has one for sessions, it is a quarter of `max_sessions`.
     pub fn set_defaults(&self, mut defaults: Quotas, max_sessions: usize) {
-        defaults.0.entry(Quota::Sessions).or_insert(max_sessions.div_ceil(4) as u64);
+        defaults
+            .0
+            .entry(Quota::Sessions)
+            .or_insert(max_sessions.div_ceil(4) as u64);
         *self.defaults.write() = defaults;
     }
 
@@ -30,8 +33,10 @@ impl QuotaTable {
     /// Fails if the store cannot be read, in which case the known limits stay in effect.
     pub async fn reload(&self, store: &Store) -> Result<(), StoreError> {
         let customers = store.customers().list_with_quotas().await?;
-        *self.by_customer.write() =
-            customers.into_iter().map(|customer| (customer.id, customer.quotas)).collect();
+        *self.by_customer.write() = customers
+            .into_iter()
+            .map(|customer| (customer.id, customer.quotas))
+            .collect();
         Ok(())
     }
 
@@ -45,6 +50,7 @@ impl QuotaTable {
             Tenant::Customer(id) => by_customer.get(&id),
             Tenant::Group(_) => None,
         };
-        own.unwrap_or(&Quotas::default()).limit(quota, &self.defaults.read())
+        own.unwrap_or(&Quotas::default())
+            .limit(quota, &self.defaults.read())
     }
 }

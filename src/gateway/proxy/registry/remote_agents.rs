@@ -17,7 +17,9 @@ use warren_core::{
     status::{Condition, ConditionKind, ConditionSet},
 };
 
-use super::{GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable, group::GroupEntryState};
+use super::{
+    GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable, group::GroupEntryState,
+};
 
 /// How long the peers' reports count. They are read every second while the store is available.
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
@@ -92,23 +94,42 @@ pub fn describe_local_agents(
     group: &GroupObservation,
     health: &HealthEvaluation,
 ) -> BTreeMap<AgentId, RemoteAgent> {
-    let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
+    let connected = group
+        .members
+        .iter()
+        .filter(|(_, agent)| agent.serving_tunnels() > 0);
     let described = connected.filter_map(|(id, agent)| {
         let report = agent.snapshot.as_ref()?;
         let conditions = health.members.get(id)?.conditions.iter();
         // Each gateway derives these from the usage that all of them publish.
-        let conditions =
-            conditions.filter(|one| !matches!(one.kind, ConditionKind::Ejected | ConditionKind::Slow));
-        let failing_targets = report.self_report.failing_targets.iter().take(MAX_FAILING_CHECKS);
+        let conditions = conditions
+            .filter(|one| !matches!(one.kind, ConditionKind::Ejected | ConditionKind::Slow));
+        let failing_targets = report
+            .self_report
+            .failing_targets
+            .iter()
+            .take(MAX_FAILING_CHECKS);
         let described = RemoteAgent {
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,
             in_drill: false,
             gateway: None,
-            conditions: conditions.map(|one| (one.kind.code().to_owned(), shorten(&one.detail))).collect(),
-            failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
-            failing_targets: failing_targets.map(|reported| TargetReport::new(reported, shorten)).collect(),
-            gateway_urls: report.self_report.gateway_urls.iter().map(|url| shorten(url)).collect(),
+            conditions: conditions
+                .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
+                .collect(),
+            failing: group
+                .view
+                .as_deref()
+                .and_then(|view| failing_checks(view, *id)),
+            failing_targets: failing_targets
+                .map(|reported| TargetReport::new(reported, shorten))
+                .collect(),
+            gateway_urls: report
+                .self_report
+                .gateway_urls
+                .iter()
+                .map(|url| shorten(url))
+                .collect(),
         };
         Some((*id, described))
     });
@@ -119,12 +140,14 @@ impl Registry {
     /// Returns whether this gateway should handle the group's requests rather than forward them. That takes a
     /// tunnel from a member, or from any agent of the group if no peer gateway has a member.
     pub fn can_serve_locally(&self, group: GroupId) -> bool {
-        self.get_group(group).is_some_and(|entry| entry.can_serve_locally())
+        self.get_group(group)
+            .is_some_and(|entry| entry.can_serve_locally())
     }
 
     /// Returns whether a member of the group is connected to a peer gateway.
     pub fn has_member_at_peer(&self, group: GroupId) -> bool {
-        self.get_group(group).is_some_and(|entry| entry.state.lock().has_member_at_peer())
+        self.get_group(group)
+            .is_some_and(|entry| entry.state.lock().has_member_at_peer())
     }
 
     /// Replaces the agents that are connected to peer gateways. Pass only those of peers to which this gateway
@@ -134,9 +157,15 @@ impl Registry {
             let new = agents.remove(&entry.id).unwrap_or_default();
             let now = Instant::now();
             let mut state = entry.state.lock();
-            let was_empty = state.remote_agents.as_ref().is_none_or(|(_, old)| old.is_empty());
-            let has_changed = !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();
-            state.balancer.set_remote_members(new.keys().copied().collect(), now);
+            let was_empty = state
+                .remote_agents
+                .as_ref()
+                .is_none_or(|(_, old)| old.is_empty());
+            let has_changed =
+                !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();
+            state
+                .balancer
+                .set_remote_members(new.keys().copied().collect(), now);
             state.remote_agents = Some((now, new));
             if has_changed {
                 state.rebuild_table();
@@ -153,7 +182,11 @@ impl GroupEntry {
     /// See [`Registry::can_serve_locally`].
     pub(crate) fn can_serve_locally(&self) -> bool {
         let state = self.state.lock();
-        let mut connected = state.members.iter().filter(|(_, agent)| !agent.tunnels.is_empty()).peekable();
+        let mut connected = state
+            .members
+            .iter()
+            .filter(|(_, agent)| !agent.tunnels.is_empty())
+            .peekable();
         connected.peek().is_some()
             && (connected.any(|(id, _)| state.is_member(*id)) || !state.has_member_at_peer())
     }
@@ -161,29 +194,41 @@ impl GroupEntry {
 
 impl GroupEntryState {
     fn has_member_at_peer(&self) -> bool {
-        self.recent_remote_agents(Instant::now()).any(|(id, _)| self.is_member(*id))
+        self.recent_remote_agents(Instant::now())
+            .any(|(id, _)| self.is_member(*id))
     }
 
     pub(super) fn has_recent_peer_reports(&self, now: Instant) -> bool {
-        self.remote_agents.as_ref().is_some_and(|(read_at, _)| now < *read_at + MAX_REPORT_AGE)
+        self.remote_agents
+            .as_ref()
+            .is_some_and(|(read_at, _)| now < *read_at + MAX_REPORT_AGE)
     }
 
     pub(super) fn remote_agent(&self, agent: AgentId, now: Instant) -> Option<&RemoteAgent> {
-        self.remote_agents.as_ref().filter(|_| self.has_recent_peer_reports(now))?.1.get(&agent)
+        self.remote_agents
+            .as_ref()
+            .filter(|_| self.has_recent_peer_reports(now))?
+            .1
+            .get(&agent)
     }
 
     pub(super) fn recent_remote_agents(
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (&AgentId, &RemoteAgent)> {
-        let recent = self.remote_agents.iter().filter(move |(read_at, _)| now < *read_at + MAX_REPORT_AGE);
+        let recent = self
+            .remote_agents
+            .iter()
+            .filter(move |(read_at, _)| now < *read_at + MAX_REPORT_AGE);
         recent.flat_map(|(_, agents)| agents)
     }
 
     /// Returns the agents that peer gateways have recently reported, including any that are connected here too.
     pub(super) fn agents_at_peers(&self, now: Instant) -> BTreeMap<AgentId, RemoteAgent> {
-        let mut agents: BTreeMap<_, _> =
-            self.recent_remote_agents(now).map(|(id, agent)| (*id, agent.clone())).collect();
+        let mut agents: BTreeMap<_, _> = self
+            .recent_remote_agents(now)
+            .map(|(id, agent)| (*id, agent.clone()))
+            .collect();
         if let Some(drilled) = self.agent_in_drill(now).and_then(|id| agents.get_mut(&id)) {
             drilled.in_drill = true;
         }
@@ -196,9 +241,17 @@ fn failing_checks(view: &RoutingTable, agent: AgentId) -> Option<BTreeMap<Name, 
         .resource_health
         .iter()
         .filter(|((of, _), health)| *of == agent && health.status != HealthState::Up);
-    let failing = failing.take(MAX_FAILING_CHECKS + 1).map(|((_, resource), health)| {
-        (resource.clone(), HealthRecord { detail: shorten(&health.detail), ..*health })
-    });
+    let failing = failing
+        .take(MAX_FAILING_CHECKS + 1)
+        .map(|((_, resource), health)| {
+            (
+                resource.clone(),
+                HealthRecord {
+                    detail: shorten(&health.detail),
+                    ..*health
+                },
+            )
+        });
     Some(failing.collect::<BTreeMap<_, _>>()).filter(|failing| failing.len() <= MAX_FAILING_CHECKS)
 }
 

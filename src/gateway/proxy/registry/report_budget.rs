@@ -76,7 +76,12 @@ impl Registry {
                 fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
             })
         };
-        self.inner.report_budgets.lock().entry(tenant).or_insert_with(create).clone()
+        self.inner
+            .report_budgets
+            .lock()
+            .entry(tenant)
+            .or_insert_with(create)
+            .clone()
     }
 
     /// Reserves memory for a snapshot from one of the group's agents.
@@ -87,14 +92,26 @@ impl Registry {
     ) -> Result<ReservedBytes, QuotaExceeded> {
         let quota = Quota::ReportBytes;
         let limit = self.quotas().limit(self.directory().tenant(group), quota);
-        let reserved = ReservedBytes { budget: self.tenant_report_budget(group), bytes };
+        let reserved = ReservedBytes {
+            budget: self.tenant_report_budget(group),
+            bytes,
+        };
         let total = reserved.budget.reserved_bytes.fetch_add(bytes, Relaxed) + bytes;
-        if bytes == 0 || total <= limit { Ok(reserved) } else { Err(QuotaExceeded { quota, limit }) }
+        if bytes == 0 || total <= limit {
+            Ok(reserved)
+        } else {
+            Err(QuotaExceeded { quota, limit })
+        }
     }
 
     /// Waits until the gateway may fetch a config, which can be large, from one of the group's agents.
     pub async fn wait_for_fetch_permit(&self, group: GroupId) -> Option<OwnedSemaphorePermit> {
-        self.tenant_report_budget(group).fetches.clone().acquire_owned().await.ok()
+        self.tenant_report_budget(group)
+            .fetches
+            .clone()
+            .acquire_owned()
+            .await
+            .ok()
     }
 }
 
@@ -106,7 +123,10 @@ impl Drop for ReservedBytes {
 
 impl CpuShare {
     fn new(divisor: u32) -> Self {
-        Self { divisor, spent: Mutex::default() }
+        Self {
+            divisor,
+            spent: Mutex::default(),
+        }
     }
 
     /// Waits for earlier snapshots to be processed, and then for any pause that their cost requires.
@@ -122,7 +142,10 @@ impl CpuShare {
 
 impl Default for ReportBudget {
     fn default() -> Self {
-        Self { cpu: CpuShare::new(GROUP_CPU_DIVISOR), last_writes: parking_lot::Mutex::default() }
+        Self {
+            cpu: CpuShare::new(GROUP_CPU_DIVISOR),
+            last_writes: parking_lot::Mutex::default(),
+        }
     }
 }
 
@@ -163,7 +186,11 @@ mod tests {
         drop(budget.acquire().await);
         assert_eq!(start.elapsed(), Duration::from_millis(900));
         drop(budget.acquire().await);
-        assert_eq!(start.elapsed(), Duration::from_millis(900), "the pause is not repeated");
+        assert_eq!(
+            start.elapsed(),
+            Duration::from_millis(900),
+            "the pause is not repeated"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -183,11 +210,21 @@ mod tests {
         let agent = AgentId::from_random;
         let at = |seconds| now + Duration::from_secs(seconds);
         assert_eq!(
-            (budget.throttle_store_write(agent(1), now), budget.throttle_store_write(agent(2), now)),
+            (
+                budget.throttle_store_write(agent(1), now),
+                budget.throttle_store_write(agent(2), now)
+            ),
             (None, None)
         );
-        assert_eq!(budget.throttle_store_write(agent(1), at(20)), Some(Duration::from_secs(40)));
+        assert_eq!(
+            budget.throttle_store_write(agent(1), at(20)),
+            Some(Duration::from_secs(40))
+        );
         assert_eq!(budget.throttle_store_write(agent(1), at(60)), None);
-        assert_eq!(budget.last_writes.lock().len(), 1, "the expired entry is evicted");
+        assert_eq!(
+            budget.last_writes.lock().len(),
+            1,
+            "the expired entry is evicted"
+        );
     }
 }

@@ -8,7 +8,8 @@ use std::{
 use tokio::time::sleep;
 use warren_core::{
     balance::{
-        Candidate, RoutingRequest, TunnelAvailability, count_excess_sessions, retirement::delay_for_request,
+        Candidate, RoutingRequest, TunnelAvailability, count_excess_sessions,
+        retirement::delay_for_request,
     },
     config::{Policy, Protocol, Resource},
     group::state::MemberAdminState,
@@ -24,7 +25,9 @@ const SUBSTITUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 impl Registry {
     /// Returns whether no agent of the group has more than its share of any resource that can be rebalanced.
     pub fn is_balanced(&self, group: GroupId) -> bool {
-        let Some(group) = self.get_group(group) else { return true };
+        let Some(group) = self.get_group(group) else {
+            return true;
+        };
         let state = group.state.lock();
         let now = Instant::now();
         let usage = state.total_usage(now);
@@ -32,7 +35,11 @@ impl Registry {
             let mut agents = state.table.selected_agents(resource, known).into_iter();
             agents.any(|agent| state.excess_fraction(agent, resource, &usage, now) > 0.0)
         };
-        !state.table.resources.iter().any(|(name, known)| has_excess(name, &known.resource))
+        !state
+            .table
+            .resources
+            .iter()
+            .any(|(name, known)| has_excess(name, &known.resource))
     }
 
     /// Retires the database sessions by which the group's agents exceed their shares, and returns their number.
@@ -40,12 +47,17 @@ impl Registry {
     /// `open` holds this gateway's open sessions of the group, newest first. Those are retired first, because old
     /// sessions are more likely to be streams or to hold state. Every gateway must do the same for its own.
     pub fn rebalance(&self, group: GroupId, open: &[SessionRecord], dry_run: bool) -> u32 {
-        let Some(group) = self.get_group(group) else { return 0 };
+        let Some(group) = self.get_group(group) else {
+            return 0;
+        };
         let now = Instant::now();
         let state = group.state.lock();
         let excess = match self.is_lingering() {
             // This process no longer knows the agents' loads. Its clients reconnect to the successor, which does.
-            true => open.iter().filter(|session| state.can_move(session)).collect(),
+            true => open
+                .iter()
+                .filter(|session| state.can_move(session))
+                .collect(),
             false => state.select_excess_sessions(open, now),
         };
         drop(state);
@@ -56,14 +68,21 @@ impl Registry {
         let tunnels = group.all_tunnels();
         let mut retired = 0;
         for session in excess {
-            let Some(SessionAttempt { chosen, number: Some(number), .. }) = session.attempts.last() else {
+            let Some(SessionAttempt {
+                chosen,
+                number: Some(number),
+                ..
+            }) = session.attempts.last()
+            else {
                 continue;
             };
             let delay = delay_for_request(rand::random());
             let mut tunnels = tunnels.iter().filter(|tunnel| tunnel.agent == *chosen);
-            retired += u32::from(
-                tunnels.any(|tunnel| tunnel.handle.retire(*number, delay, "group is being rebalanced")),
-            );
+            retired += u32::from(tunnels.any(|tunnel| {
+                tunnel
+                    .handle
+                    .retire(*number, delay, "group is being rebalanced")
+            }));
         }
         retired
     }
@@ -84,7 +103,9 @@ impl GroupEntry {
             // This cannot fail, because `self` holds the sender.
             drop(draining.wait_for(|agents| agents.contains(&agent)).await);
             sleep(delay_for_request(jitter)).await;
-            if draining.borrow().contains(&agent) && self.has_substitute(resource, registry.is_lingering()) {
+            if draining.borrow().contains(&agent)
+                && self.has_substitute(resource, registry.is_lingering())
+            {
                 return;
             }
             sleep(SUBSTITUTE_CHECK_INTERVAL).await;
@@ -93,7 +114,8 @@ impl GroupEntry {
 
     pub(super) fn publish_draining_agents(&self, table: &RoutingTable) {
         let members = table.members.iter();
-        let draining = members.filter(|(_, member)| member.admin_state == MemberAdminState::Draining);
+        let draining =
+            members.filter(|(_, member)| member.admin_state == MemberAdminState::Draining);
         let draining: BTreeSet<_> = draining.map(|(id, _)| *id).collect();
         if *self.draining_agents.borrow() != draining {
             self.draining_agents.send_replace(draining);
@@ -112,7 +134,11 @@ impl GroupEntry {
 
 impl GroupEntryState {
     /// Selects this gateway's part of each agent's excess, in proportion to the agent's sessions that it carries.
-    fn select_excess_sessions<'a>(&self, open: &'a [SessionRecord], now: Instant) -> Vec<&'a SessionRecord> {
+    fn select_excess_sessions<'a>(
+        &self,
+        open: &'a [SessionRecord],
+        now: Instant,
+    ) -> Vec<&'a SessionRecord> {
         let usage = self.total_usage(now);
         let mut by_agent = BTreeMap::<AgentId, Vec<&SessionRecord>>::new();
         for session in open {
@@ -146,19 +172,27 @@ impl GroupEntryState {
         usage: &BTreeMap<AgentId, AgentUsage>,
         now: Instant,
     ) -> f64 {
-        let Some(known) = self.table.resources.get(resource).filter(|known| can_rebalance(&known.resource))
+        let Some(known) = self
+            .table
+            .resources
+            .get(resource)
+            .filter(|known| can_rebalance(&known.resource))
         else {
             return 0.0;
         };
         let sessions_of = |agent: AgentId| usage.get(&agent).map_or(0, |usage| usage.sessions);
         let selected = self.table.selected_agents(resource, &known.resource);
-        let total = selected.into_iter().map(sessions_of).fold(0, u32::saturating_add);
+        let total = selected
+            .into_iter()
+            .map(sessions_of)
+            .fold(0, u32::saturating_add);
         let mut eligible = self.eligible_agents(resource, now);
         for candidate in &mut eligible {
             candidate.in_flight = sessions_of(candidate.agent);
         }
         let sessions = sessions_of(agent);
-        f64::from(count_excess_sessions(agent, sessions, total, &eligible)) / f64::from(sessions.max(1))
+        f64::from(count_excess_sessions(agent, sessions, total, &eligible))
+            / f64::from(sessions.max(1))
     }
 
     fn can_move(&self, session: &SessionRecord) -> bool {
@@ -167,41 +201,71 @@ impl GroupEntryState {
     }
 
     fn has_enabled_agent(&self, resource: &Name) -> bool {
-        let Some(known) = self.table.resources.get(resource) else { return false };
+        let Some(known) = self.table.resources.get(resource) else {
+            return false;
+        };
         let selected = self.table.selected_agents(resource, &known.resource);
-        let mut members = selected.into_iter().filter_map(|agent| self.table.members.get(&agent));
+        let mut members = selected
+            .into_iter()
+            .filter_map(|agent| self.table.members.get(&agent));
         members.any(|member| member.admin_state == MemberAdminState::Enabled)
     }
 
     fn start_rebalancing(&mut self, now: Instant) {
-        for (name, _) in self.table.resources.iter().filter(|(_, known)| can_rebalance(&known.resource)) {
+        for (name, _) in self
+            .table
+            .resources
+            .iter()
+            .filter(|(_, known)| can_rebalance(&known.resource))
+        {
             self.balancer.start_rebalancing(name.clone(), now);
         }
     }
 
     /// Returns the healthy agents, at any gateway, among which new sessions to `resource` are distributed.
     fn eligible_agents(&self, resource: &Name, now: Instant) -> Vec<Candidate> {
-        let Some(known) = self.table.resources.get(resource) else { return Vec::new() };
-        let selected = self.table.selected_agents(resource, known.serving(self.table.installed_revision));
-        let candidates: Vec<_> =
-            selected.into_iter().filter_map(|agent| self.connected_candidate(resource, agent, now)).collect();
+        let Some(known) = self.table.resources.get(resource) else {
+            return Vec::new();
+        };
+        let selected = self
+            .table
+            .selected_agents(resource, known.serving(self.table.installed_revision));
+        let candidates: Vec<_> = selected
+            .into_iter()
+            .filter_map(|agent| self.connected_candidate(resource, agent, now))
+            .collect();
         let policy = known.resource.effective_policy();
-        let request = RoutingRequest { resource, policy, revision: 0, tried: &[], caller: 0 };
+        let request = RoutingRequest {
+            resource,
+            policy,
+            revision: 0,
+            tried: &[],
+            caller: 0,
+        };
         self.balancer.eligible_candidates(request, &candidates, now)
     }
 
-    fn connected_candidate(&self, resource: &Name, agent: AgentId, now: Instant) -> Option<Candidate> {
+    fn connected_candidate(
+        &self,
+        resource: &Name,
+        agent: AgentId,
+        now: Instant,
+    ) -> Option<Candidate> {
         match self.members.get(&agent) {
             Some(member) if member.tunnel_availability() != TunnelAvailability::None => {
                 Some(self.local_candidate(resource, agent, member, now))
             }
-            _ => self.remote_agent(agent, now).map(|_| self.remote_candidate(resource, agent, now)),
+            _ => self
+                .remote_agent(agent, now)
+                .map(|_| self.remote_candidate(resource, agent, now)),
         }
     }
 }
 
 /// A sticky caller would return to the same agent.
 fn can_rebalance(resource: &Resource) -> bool {
-    resource.protocol().is_some_and(Protocol::tracks_transactions)
+    resource
+        .protocol()
+        .is_some_and(Protocol::tracks_transactions)
         && resource.effective_policy() != Policy::Sticky
 }

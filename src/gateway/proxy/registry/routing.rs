@@ -40,7 +40,14 @@ pub(crate) struct RouteRequest<'a> {
 impl<'a> RouteRequest<'a> {
     /// Returns the request for a first attempt on a local agent.
     pub(crate) const fn new(resource: &'a Name, caller: u64) -> Self {
-        Self { resource, tried: &[], caller, only: None, may_forward: false, declined: &[] }
+        Self {
+            resource,
+            tried: &[],
+            caller,
+            only: None,
+            may_forward: false,
+            declined: &[],
+        }
     }
 }
 
@@ -106,7 +113,10 @@ impl AgentLease {
         if let Some(tunnel) = &tunnel {
             tunnel.sessions.fetch_add(1, Relaxed);
         }
-        Self { tunnel, _counted: counted }
+        Self {
+            tunnel,
+            _counted: counted,
+        }
     }
 }
 
@@ -120,7 +130,12 @@ impl Drop for AgentLease {
 
 impl GroupEntry {
     /// Chooses an agent for a session and takes a lease on it. `random` must be a fresh random number.
-    pub(crate) fn route(&self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
+    pub(crate) fn route(
+        &self,
+        request: RouteRequest<'_>,
+        random: u64,
+        now: Instant,
+    ) -> RouteResult {
         self.state.lock().route(request, random, now)
     }
 
@@ -131,18 +146,29 @@ impl GroupEntry {
 
 impl GroupEntryState {
     fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
-        let Some(view) = self.view() else { return ResourceAvailability::NoAgent };
+        let Some(view) = self.view() else {
+            return ResourceAvailability::NoAgent;
+        };
         if !view.resources.contains_key(resource) {
             return ResourceAvailability::Available;
         }
         let now = Instant::now();
-        let local = self.members.iter().filter(|(id, _)| view.selects(**id, resource));
-        let local = local.map(|(id, member)| (member, self.local_candidate(resource, *id, member, now)));
+        let local = self
+            .members
+            .iter()
+            .filter(|(id, _)| view.selects(**id, resource));
+        let local =
+            local.map(|(id, member)| (member, self.local_candidate(resource, *id, member, now)));
         let is_available = |candidate: &Candidate| {
             let may = candidate.is_member && candidate.admin_state == MemberAdminState::Enabled;
-            may && matches!(candidate.tunnels, TunnelAvailability::Serving | TunnelAvailability::Suspect)
+            may && matches!(
+                candidate.tunnels,
+                TunnelAvailability::Serving | TunnelAvailability::Suspect
+            )
         };
-        let mut local = local.filter(|(_, candidate)| is_available(candidate)).peekable();
+        let mut local = local
+            .filter(|(_, candidate)| is_available(candidate))
+            .peekable();
         if local.peek().is_none() {
             return ResourceAvailability::NoAgent;
         }
@@ -150,10 +176,15 @@ impl GroupEntryState {
         let is_recovering = |member: &AgentEntry| {
             let own = member.snapshot();
             own.is_some_and(|own| {
-                own.self_report.recovering_resources.iter().any(|name| name == resource.as_str())
+                own.self_report
+                    .recovering_resources
+                    .iter()
+                    .any(|name| name == resource.as_str())
             })
         };
-        if local.any(|(member, candidate)| candidate.health != HealthState::Down || is_recovering(member)) {
+        if local.any(|(member, candidate)| {
+            candidate.health != HealthState::Down || is_recovering(member)
+        }) {
             return ResourceAvailability::Available;
         }
         // Without quorum, the replicated results of agents that have exited are never updated.
@@ -163,24 +194,45 @@ impl GroupEntryState {
                 .filter(|(id, member)| !member.tunnels.is_empty() && view.members.contains_key(*id))
         };
         let has_exited = |id: &AgentId| {
-            connected().all(|(_, member)| member.snapshot().is_some_and(|own| own.exited_peers.contains(id)))
+            connected().all(|(_, member)| {
+                member
+                    .snapshot()
+                    .is_some_and(|own| own.exited_peers.contains(id))
+            })
         };
-        let mut selected = view.members.keys().filter(|id| view.selects(**id, resource) && !has_exited(id));
-        let everywhere = selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
+        let mut selected = view
+            .members
+            .keys()
+            .filter(|id| view.selects(**id, resource) && !has_exited(id));
+        let everywhere =
+            selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
         ResourceAvailability::Down { everywhere }
     }
 
     fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
-        let RouteRequest { resource, tried, caller, only, .. } = request;
+        let RouteRequest {
+            resource,
+            tried,
+            caller,
+            only,
+            ..
+        } = request;
         if self.inputs.suspended.contains(resource) {
             return RouteResult::Suspended;
         }
-        let Some(view) = self.view().cloned() else { return RouteResult::UnknownGroup };
-        let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
+        let Some(view) = self.view().cloned() else {
+            return RouteResult::UnknownGroup;
+        };
+        let Some(known) = view.resources.get(resource) else {
+            return RouteResult::UnknownResource;
+        };
         let serving = known.serving(view.installed_revision);
         let policy = known.resource.effective_policy();
         let mut selected = if serving.agents.is_all() && policy != Policy::ActiveStandby {
-            let joining = self.members.keys().filter(|id| !view.members.contains_key(*id));
+            let joining = self
+                .members
+                .keys()
+                .filter(|id| !view.members.contains_key(*id));
             view.members.keys().chain(joining).copied().collect()
         } else {
             view.selected_agents(resource, serving)
@@ -198,16 +250,33 @@ impl GroupEntryState {
         let candidates: Vec<_> = selected.iter().filter_map(candidate).collect();
         let min_revision = known.required_revision(view.installed_revision);
         // No agent is behind for lacking a change that is still pending.
-        let revision = known.revision.min(view.installed_revision).max(min_revision);
-        let balance_request = RoutingRequest { resource, policy, revision, tried, caller };
-        let plan = self.balancer.rank_candidates(balance_request, &candidates, random, now);
+        let revision = known
+            .revision
+            .min(view.installed_revision)
+            .max(min_revision);
+        let balance_request = RoutingRequest {
+            resource,
+            policy,
+            revision,
+            tried,
+            caller,
+        };
+        let plan = self
+            .balancer
+            .rank_candidates(balance_request, &candidates, random, now);
         if only.is_some() && plan.rule == SelectionRule::Panic {
             // The peer may have a healthy agent.
             return RouteResult::NoAgent(plan);
         }
-        let Some(&agent) = plan.choices.first() else { return RouteResult::NoAgent(plan) };
+        let Some(&agent) = plan.choices.first() else {
+            return RouteResult::NoAgent(plan);
+        };
         let is_remote = self.is_tried_at_peers(agent, request, policy, now);
-        let tunnel = self.members.get(&agent).filter(|_| !is_remote).and_then(AgentEntry::best_tunnel);
+        let tunnel = self
+            .members
+            .get(&agent)
+            .filter(|_| !is_remote)
+            .and_then(AgentEntry::best_tunnel);
         if tunnel.is_none() && !is_remote {
             return RouteResult::NoAgent(plan);
         }
@@ -222,8 +291,14 @@ impl GroupEntryState {
             plan,
             expectation: self.balancer.expectation(resource),
             lease: AgentLease::new(tunnel, counted),
-            peer: self.remote_agent(agent, now).and_then(|remote| remote.gateway),
-            name: view.members.get(&agent).map(|member| member.name.clone()).unwrap_or_default(),
+            peer: self
+                .remote_agent(agent, now)
+                .and_then(|remote| remote.gateway),
+            name: view
+                .members
+                .get(&agent)
+                .map(|member| member.name.clone())
+                .unwrap_or_default(),
             targets: known.serving_targets(view.installed_revision),
             min_revision,
             resume_timeout: known.resource.resume_timeout,
@@ -243,15 +318,23 @@ impl GroupEntryState {
         if !request.may_forward || request.declined.contains(&agent) {
             return false;
         }
-        let Some(member) = self.table.members.get(&agent) else { return false };
-        let local =
-            self.members.get(&agent).map_or(TunnelAvailability::None, AgentEntry::tunnel_availability);
-        if matches!(local, TunnelAvailability::Serving | TunnelAvailability::Draining) {
+        let Some(member) = self.table.members.get(&agent) else {
+            return false;
+        };
+        let local = self
+            .members
+            .get(&agent)
+            .map_or(TunnelAvailability::None, AgentEntry::tunnel_availability);
+        if matches!(
+            local,
+            TunnelAvailability::Serving | TunnelAvailability::Draining
+        ) {
             return false;
         }
         // The peers' reports take a second or two, and stop during a store outage. Asking the peers is the only way
         // to know sooner, which is worth a round trip before a standby is used.
-        let may_be_unreported = policy == Policy::ActiveStandby || !self.has_recent_peer_reports(now);
+        let may_be_unreported =
+            policy == Policy::ActiveStandby || !self.has_recent_peer_reports(now);
         self.remote_agent(agent, now).is_some()
             || may_be_unreported && member.health.status != HealthState::Down
     }
@@ -282,7 +365,12 @@ impl GroupEntryState {
 
     /// Describes a member that is at a peer gateway. That gateway has later news of its revision, host and
     /// admission, and declines a session that it would not give to the agent itself.
-    pub(super) fn remote_candidate(&self, resource: &Name, agent: AgentId, now: Instant) -> Candidate {
+    pub(super) fn remote_candidate(
+        &self,
+        resource: &Name,
+        agent: AgentId,
+        now: Instant,
+    ) -> Candidate {
         let known = self.table.members.get(&agent);
         let is_reported = self.remote_agent(agent, now).is_some();
         Candidate {
@@ -290,7 +378,11 @@ impl GroupEntryState {
             tunnels: TunnelAvailability::Serving,
             admin_state: self.admin_state(agent, now),
             revision: Revision::MAX,
-            health: if is_reported { self.table.resource_status(agent, resource) } else { HealthState::Up },
+            health: if is_reported {
+                self.table.resource_status(agent, resource)
+            } else {
+                HealthState::Up
+            },
             weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
             tier: known.map_or(0, |known| known.tier),
             exhausted: false,
@@ -310,24 +402,37 @@ impl GroupEntryState {
 
 impl AgentEntry {
     fn best_tunnel(&self) -> Option<Arc<AgentTunnel>> {
-        let open = self.tunnels.iter().filter_map(|tunnel| match tunnel.liveness_and_draining() {
-            (Liveness::Dead, _) | (_, true) => None,
-            // A successor gets no sessions while its hot restart can still fail.
-            (liveness, false) => Some(((liveness, tunnel.hello.generation, tunnel.session_count()), tunnel)),
-        });
-        open.min_by_key(|(rank, _)| *rank).map(|(_, tunnel)| tunnel.clone())
+        let open = self
+            .tunnels
+            .iter()
+            .filter_map(|tunnel| match tunnel.liveness_and_draining() {
+                (Liveness::Dead, _) | (_, true) => None,
+                // A successor gets no sessions while its hot restart can still fail.
+                (liveness, false) => Some((
+                    (liveness, tunnel.hello.generation, tunnel.session_count()),
+                    tunnel,
+                )),
+            });
+        open.min_by_key(|(rank, _)| *rank)
+            .map(|(_, tunnel)| tunnel.clone())
     }
 
     pub(super) fn tunnel_availability(&self) -> TunnelAvailability {
-        let each = self.tunnels.iter().map(|tunnel| match tunnel.liveness_and_draining() {
-            (Liveness::Dead, _) => TunnelAvailability::None,
-            (_, true) => TunnelAvailability::Draining,
-            (Liveness::Suspect, false) => TunnelAvailability::Suspect,
-            (Liveness::Alive, false) => TunnelAvailability::Serving,
-        });
+        let each = self
+            .tunnels
+            .iter()
+            .map(|tunnel| match tunnel.liveness_and_draining() {
+                (Liveness::Dead, _) => TunnelAvailability::None,
+                (_, true) => TunnelAvailability::Draining,
+                (Liveness::Suspect, false) => TunnelAvailability::Suspect,
+                (Liveness::Alive, false) => TunnelAvailability::Serving,
+            });
         // An agent drains as a whole, but announces it on each tunnel separately.
-        let precedence =
-            [TunnelAvailability::Suspect, TunnelAvailability::Serving, TunnelAvailability::Draining];
+        let precedence = [
+            TunnelAvailability::Suspect,
+            TunnelAvailability::Serving,
+            TunnelAvailability::Draining,
+        ];
         let rank = |state: &TunnelAvailability| precedence.iter().position(|other| other == state);
         each.max_by_key(rank).unwrap_or(TunnelAvailability::None)
     }

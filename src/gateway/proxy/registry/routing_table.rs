@@ -88,7 +88,10 @@ impl RoutedResource {
     /// Returns the settings by which agents accept sessions. While a new selector is pending, that is the old one.
     pub(super) fn serving(&self, installed: Revision) -> &Resource {
         let is_old_serving = self.required_revision(installed) < self.target_revision;
-        self.replaced.as_deref().filter(|_| is_old_serving).unwrap_or(&self.resource)
+        self.replaced
+            .as_deref()
+            .filter(|_| is_old_serving)
+            .unwrap_or(&self.resource)
     }
 
     pub fn has_targets(&self, targets: &[String]) -> bool {
@@ -118,16 +121,25 @@ impl RoutedResource {
 impl RoutingTable {
     /// Whether `agent` is a member, and `resource` exists and selects it.
     pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
-        self.resources.get(resource).zip(self.members.get(&agent)).is_some_and(|(known, member)| {
-            known.resource.agents.rank(resource, agent, &member.name, &member.attributes).is_some()
-        })
+        self.resources
+            .get(resource)
+            .zip(self.members.get(&agent))
+            .is_some_and(|(known, member)| {
+                known
+                    .resource
+                    .agents
+                    .rank(resource, agent, &member.name, &member.attributes)
+                    .is_some()
+            })
     }
 
     /// Returns the members that a resource with this name and these settings selects, most preferred first: by
     /// position in the selector, then by tier, name and ID. The order is the same on every gateway.
     pub fn selected_agents(&self, name: &Name, resource: &Resource) -> Vec<AgentId> {
         let ranked = self.members.iter().filter_map(|(id, member)| {
-            let rank = resource.agents.rank(name, *id, &member.name, &member.attributes)?;
+            let rank = resource
+                .agents
+                .rank(name, *id, &member.name, &member.attributes)?;
             Some((rank, member.tier, &member.name, *id))
         });
         let mut ranked: Vec<_> = ranked.collect();
@@ -136,7 +148,9 @@ impl RoutingTable {
     }
 
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
-        self.resource_health.get(&(member, resource.clone())).map_or(HealthState::Up, |health| health.status)
+        self.resource_health
+            .get(&(member, resource.clone()))
+            .map_or(HealthState::Up, |health| health.status)
     }
 
     /// Returns the table that follows this one. Health that nobody reports anymore stays as it was.
@@ -146,8 +160,10 @@ impl RoutingTable {
         local: &LocalReports<'_>,
         remote: impl Iterator<Item = (&'a AgentId, &'a RemoteAgent)>,
     ) -> Self {
-        let members =
-            inputs.members.iter().map(|(id, member)| (*id, self.member(*id, member, &inputs.config)));
+        let members = inputs
+            .members
+            .iter()
+            .map(|(id, member)| (*id, self.member(*id, member, &inputs.config)));
         let mut table = Self {
             config: inputs.config.clone(),
             revision: inputs.config.revision(),
@@ -158,8 +174,15 @@ impl RoutingTable {
             term: self.term,
             ..Self::default()
         };
-        let voters: Vec<_> = inputs.voters.voters.iter().filter_map(|id| local.get(id).copied()).collect();
-        let newest = voters.iter().max_by_key(|own| (own.quorum, own.epoch, own.applied));
+        let voters: Vec<_> = inputs
+            .voters
+            .voters
+            .iter()
+            .filter_map(|id| local.get(id).copied())
+            .collect();
+        let newest = voters
+            .iter()
+            .max_by_key(|own| (own.quorum, own.epoch, own.applied));
         table.set_resource_health(
             newest.map_or(&self.resource_health, |own| &own.resource_health),
             local,
@@ -177,10 +200,35 @@ impl RoutingTable {
     }
 
     fn member(&self, id: AgentId, info: &MemberInfo, config: &SignedConfig) -> RoutedMember {
-        let MemberInfo { name, peer_address, role, version, attributes, .. } = info.clone();
-        let MemberSettings { admin_state, weight, tier } = config.member_settings(id);
-        let health = self.members.get(&id).map(|member| member.health.clone()).unwrap_or_default();
-        RoutedMember { name, peer_address, admin_state, weight, tier, health, role, version, attributes }
+        let MemberInfo {
+            name,
+            peer_address,
+            role,
+            version,
+            attributes,
+            ..
+        } = info.clone();
+        let MemberSettings {
+            admin_state,
+            weight,
+            tier,
+        } = config.member_settings(id);
+        let health = self
+            .members
+            .get(&id)
+            .map(|member| member.health.clone())
+            .unwrap_or_default();
+        RoutedMember {
+            name,
+            peer_address,
+            admin_state,
+            weight,
+            tier,
+            health,
+            role,
+            version,
+            attributes,
+        }
     }
 
     fn resources_of(&self, config: &Arc<SignedConfig>) -> Arc<BTreeMap<Name, Arc<RoutedResource>>> {
@@ -188,12 +236,20 @@ impl RoutingTable {
         if config.version() != self.config.version() {
             let resources = Arc::make_mut(&mut resources);
             resources.retain(|name, _| config.resource(name).is_some());
-            let changed =
-                config.changes_from(&self.config).filter_map(|entry| RoutedResource::from_entry(entry));
+            let changed = config
+                .changes_from(&self.config)
+                .filter_map(|entry| RoutedResource::from_entry(entry));
             for (name, resource) in changed {
-                let replaced =
-                    resources.get(name).map(|old| Arc::new(old.serving(self.installed_revision).clone()));
-                resources.insert(name.clone(), Arc::new(RoutedResource { replaced, ..resource }));
+                let replaced = resources
+                    .get(name)
+                    .map(|old| Arc::new(old.serving(self.installed_revision).clone()));
+                resources.insert(
+                    name.clone(),
+                    Arc::new(RoutedResource {
+                        replaced,
+                        ..resource
+                    }),
+                );
             }
         }
         resources
@@ -207,9 +263,15 @@ impl RoutingTable {
     ) {
         let mut health = replicated.clone();
         for (id, agent) in remote {
-            let Some(failing) = &agent.failing else { continue };
+            let Some(failing) = &agent.failing else {
+                continue;
+            };
             health.retain(|(of, _), _| of != id);
-            health.extend(failing.iter().map(|(resource, record)| ((*id, resource.clone()), record.clone())));
+            health.extend(
+                failing
+                    .iter()
+                    .map(|(resource, record)| ((*id, resource.clone()), record.clone())),
+            );
         }
         health.retain(|(of, _), _| !local.contains_key(of));
         for (id, own) in local {
@@ -238,8 +300,12 @@ impl RoutingTable {
         });
         let count = with_quorum.clone().count();
         self.quorum = count > 0 && count * 2 >= witnesses.len();
-        self.leader = most_frequent(with_quorum.filter_map(|own| own.leader)).filter(|_| self.quorum);
-        let terms = witnesses.iter().filter(|own| own.leader == self.leader).map(|own| own.term);
+        self.leader =
+            most_frequent(with_quorum.filter_map(|own| own.leader)).filter(|_| self.quorum);
+        let terms = witnesses
+            .iter()
+            .filter(|own| own.leader == self.leader)
+            .map(|own| own.term);
         self.term = terms.max().unwrap_or(self.term);
     }
 }

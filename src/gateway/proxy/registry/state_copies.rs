@@ -63,7 +63,11 @@ impl TunnelObservation {
 impl AgentObservation {
     /// Returns the number of tunnels that accept new sessions.
     pub fn serving_tunnels(&self) -> u32 {
-        count_u32(self.tunnels.iter().filter(|tunnel| tunnel.accepts_sessions()))
+        count_u32(
+            self.tunnels
+                .iter()
+                .filter(|tunnel| tunnel.accepts_sessions()),
+        )
     }
 
     /// Returns the lowest RTT among the agent's tunnels.

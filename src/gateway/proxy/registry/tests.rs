@@ -31,15 +31,33 @@ fn route_db(registry: &Registry) -> RouteResult {
 #[tokio::test]
 async fn newer_tunnel_replaces_older_in_same_slot() {
     let registry = Registry::default();
-    let old = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler).await.unwrap();
-    let other = connect_agent_with_hello(&registry, 1, Hello::new(7, 2, 1), echo_handler).await.unwrap();
-    let new = connect_agent_with_hello(&registry, 1, Hello::new(7, 3, 0), echo_handler).await.unwrap();
-    assert_eq!(timeout(TEST_TIMEOUT, old.agent_end.closed()).await.unwrap().reason, CloseReason::Fenced);
+    let old = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler)
+        .await
+        .unwrap();
+    let other = connect_agent_with_hello(&registry, 1, Hello::new(7, 2, 1), echo_handler)
+        .await
+        .unwrap();
+    let new = connect_agent_with_hello(&registry, 1, Hello::new(7, 3, 0), echo_handler)
+        .await
+        .unwrap();
+    assert_eq!(
+        timeout(TEST_TIMEOUT, old.agent_end.closed())
+            .await
+            .unwrap()
+            .reason,
+        CloseReason::Fenced
+    );
     let late = connect_agent_with_hello(&registry, 1, Hello::new(7, 2, 0), echo_handler).await;
     assert_eq!(late.err(), Some(TunnelAdmissionError::Stale));
-    assert_eq!(registry.group(test_group_id()).unwrap().members[&test_agent_id(1)].serving_tunnels(), 2);
     assert_eq!(
-        (new.agent_end.stats().liveness, other.agent_end.stats().liveness),
+        registry.group(test_group_id()).unwrap().members[&test_agent_id(1)].serving_tunnels(),
+        2
+    );
+    assert_eq!(
+        (
+            new.agent_end.stats().liveness,
+            other.agent_end.stats().liveness
+        ),
         (Liveness::Alive, Liveness::Alive)
     );
 }
@@ -47,7 +65,9 @@ async fn newer_tunnel_replaces_older_in_same_slot() {
 #[tokio::test]
 async fn brief_connection_is_reported_once() {
     let registry = Registry::default();
-    let agent = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler).await.unwrap();
+    let agent = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler)
+        .await
+        .unwrap();
     registry.remove_tunnel(&agent.tunnel);
     assert_eq!(registry.take_arrivals(), BTreeSet::from([test_agent_id(1)]));
     assert_eq!(registry.take_arrivals(), BTreeSet::new());
@@ -57,30 +77,59 @@ async fn brief_connection_is_reported_once() {
 async fn agent_restart_closes_all_old_tunnels() {
     let registry = Registry::default();
     let old = [
-        connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler).await.unwrap(),
-        connect_agent_with_hello(&registry, 1, Hello::new(7, 2, 1), echo_handler).await.unwrap(),
+        connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler)
+            .await
+            .unwrap(),
+        connect_agent_with_hello(&registry, 1, Hello::new(7, 2, 1), echo_handler)
+            .await
+            .unwrap(),
     ];
-    let _new = connect_agent_with_hello(&registry, 1, Hello::new(8, 1, 0), echo_handler).await.unwrap();
+    let _new = connect_agent_with_hello(&registry, 1, Hello::new(8, 1, 0), echo_handler)
+        .await
+        .unwrap();
     for old in old {
-        assert_eq!(timeout(TEST_TIMEOUT, old.agent_end.closed()).await.unwrap().reason, CloseReason::Fenced);
+        assert_eq!(
+            timeout(TEST_TIMEOUT, old.agent_end.closed())
+                .await
+                .unwrap()
+                .reason,
+            CloseReason::Fenced
+        );
         registry.remove_tunnel(&old.tunnel);
     }
-    assert_eq!(registry.group(test_group_id()).unwrap().members[&test_agent_id(1)].tunnels.len(), 1);
+    assert_eq!(
+        registry.group(test_group_id()).unwrap().members[&test_agent_id(1)]
+            .tunnels
+            .len(),
+        1
+    );
 }
 
 #[tokio::test]
 async fn later_boot_wins_between_processes_with_same_identity() {
     let registry = Registry::default();
-    let first = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler).await.unwrap();
-    let second = connect_agent_with_hello(&registry, 1, Hello::new(8, 1, 0), echo_handler).await.unwrap();
-    assert_eq!(timeout(TEST_TIMEOUT, first.agent_end.closed()).await.unwrap().reason, CloseReason::Fenced);
+    let first = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler)
+        .await
+        .unwrap();
+    let second = connect_agent_with_hello(&registry, 1, Hello::new(8, 1, 0), echo_handler)
+        .await
+        .unwrap();
+    assert_eq!(
+        timeout(TEST_TIMEOUT, first.agent_end.closed())
+            .await
+            .unwrap()
+            .reason,
+        CloseReason::Fenced
+    );
     registry.remove_tunnel(&first.tunnel);
     // The earlier process reconnects. Without an ordering, the two would keep replacing each other.
     let again = connect_agent_with_hello(&registry, 1, Hello::new(7, 2, 0), echo_handler).await;
     assert_eq!(again.err(), Some(TunnelAdmissionError::Stale));
     assert_eq!(second.agent_end.stats().liveness, Liveness::Alive);
     registry.remove_tunnel(&second.tunnel);
-    connect_agent_with_hello(&registry, 1, Hello::new(7, 3, 0), echo_handler).await.unwrap();
+    connect_agent_with_hello(&registry, 1, Hello::new(7, 3, 0), echo_handler)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -88,8 +137,17 @@ async fn revoked_agent_is_disconnected_and_rejected() {
     let registry = Registry::default();
     let cut = connect_agent(&registry, 1, echo_handler).await;
     let _stays = connect_agent(&registry, 2, echo_handler).await;
-    assert_eq!(registry.disconnect_agent(test_group_id(), test_agent_id(1), CloseReason::Revoked), 1);
-    assert_eq!(timeout(TEST_TIMEOUT, cut.agent_end.closed()).await.unwrap().reason, CloseReason::Revoked);
+    assert_eq!(
+        registry.disconnect_agent(test_group_id(), test_agent_id(1), CloseReason::Revoked),
+        1
+    );
+    assert_eq!(
+        timeout(TEST_TIMEOUT, cut.agent_end.closed())
+            .await
+            .unwrap()
+            .reason,
+        CloseReason::Revoked
+    );
     let back = connect_agent_with_hello(&registry, 1, Hello::new(8, 1, 0), echo_handler).await;
     assert_eq!(back.err(), Some(TunnelAdmissionError::Revoked));
     assert_eq!(registry.group(test_group_id()).unwrap().members.len(), 1);
@@ -106,7 +164,11 @@ async fn revocation_notifies_only_its_group() {
     assert_eq!((one.revocation_count(), two.revocation_count()), (1, 0));
     assert!(near.has_changed().unwrap() && !far.has_changed().unwrap());
     registry.disconnect_agent(test_group_id(), test_agent_id(1), CloseReason::Revoked);
-    assert_eq!(one.revocation_count(), 1, "a repeated revocation is not counted");
+    assert_eq!(
+        one.revocation_count(),
+        1,
+        "a repeated revocation is not counted"
+    );
 }
 
 /// At most half of a group is ejected, and a revoked agent does not count as part of the group.
@@ -138,7 +200,9 @@ async fn only_routable_members_get_sessions() {
     group.clone().report(&registry, &member.tunnel);
     registry.apply_snapshot(&liar.tunnel, group_at(9, &[9], &["db"]).snapshot);
     for _ in 0..20 {
-        let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the member serves") };
+        let RouteResult::Agent(chosen) = route_db(&registry) else {
+            panic!("the member serves")
+        };
         assert_eq!(chosen.plan.choices, [test_agent_id(1)]);
     }
     registry.set_routing_inputs(
@@ -162,14 +226,23 @@ async fn old_target_serves_while_a_change_is_pending_unless_access_has_changed()
     installed.clone().report(&registry, &member.tunnel);
     for (listen, is_served) in [(":0", true), (":5000", false)] {
         let elsewhere =
-            GroupConfig::parse("test", "resources: {db: {target: 'other:1', agents: [a7]}}").unwrap();
-        let moved =
-            Setting::resource(name("db"), elsewhere.resources[&name("db")].clone(), listen.parse().unwrap());
+            GroupConfig::parse("test", "resources: {db: {target: 'other:1', agents: [a7]}}")
+                .unwrap();
+        let moved = Setting::resource(
+            name("db"),
+            elsewhere.resources[&name("db")].clone(),
+            listen.parse().unwrap(),
+        );
         let pending = installed.clone().with(vec![moved]);
         // The two changes have the same version.
         registry.set_routing_inputs(test_group_id(), installed.inputs());
-        registry
-            .set_routing_inputs(test_group_id(), RoutingInputs { installed_revision: 1, ..pending.inputs() });
+        registry.set_routing_inputs(
+            test_group_id(),
+            RoutingInputs {
+                installed_revision: 1,
+                ..pending.inputs()
+            },
+        );
         assert_eq!(
             matches!(route_db(&registry), RouteResult::Agent(chosen) if chosen.min_revision == 1),
             is_served,
@@ -187,20 +260,39 @@ async fn one_voter_cannot_mark_others_down() {
         group_at(1, &[1, 2, 3], &["db"]).report(&registry, &connected.tunnel);
     }
     // Agent 3 has the same config, but claims that the others are down and that there is no quorum.
-    let mut lie = Snapshot { quorum: false, leader: None, ..group_at(3, &[1, 2, 3], &["db"]).snapshot };
-    let down = || warren_core::group::state::HealthRecord { status: HealthState::Down, ..Default::default() };
+    let mut lie = Snapshot {
+        quorum: false,
+        leader: None,
+        ..group_at(3, &[1, 2, 3], &["db"]).snapshot
+    };
+    let down = || warren_core::group::state::HealthRecord {
+        status: HealthState::Down,
+        ..Default::default()
+    };
     for number in [1, 2] {
-        lie.resource_health.insert((test_agent_id(number), name("db")), down());
+        lie.resource_health
+            .insert((test_agent_id(number), name("db")), down());
         lie.member_health.insert(test_agent_id(number), down());
     }
     registry.apply_snapshot(&connected[2].tunnel, lie);
-    let view = registry.group(test_group_id()).unwrap().view.clone().unwrap();
+    let view = registry
+        .group(test_group_id())
+        .unwrap()
+        .view
+        .clone()
+        .unwrap();
     assert!(
         view.quorum && view.resource_health.is_empty() && view.leader == Some(test_agent_id(1)),
         "{view:?}"
     );
-    assert!(view.members.values().all(|member| member.health.status == HealthState::Up));
-    let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("expected an available agent") };
+    assert!(
+        view.members
+            .values()
+            .all(|member| member.health.status == HealthState::Up)
+    );
+    let RouteResult::Agent(chosen) = route_db(&registry) else {
+        panic!("expected an available agent")
+    };
     assert_eq!(chosen.plan.choices.len(), 3);
 }
 
@@ -210,14 +302,33 @@ async fn routing_picks_healthy_agent_and_counts_session() {
     let one = connect_agent(&registry, 1, echo_handler).await;
     let two = connect_agent(&registry, 2, echo_handler).await;
     let mut view = group_at(1, &[1, 2], &["db"]);
-    let down = warren_core::group::state::HealthRecord { status: HealthState::Down, ..Default::default() };
-    view.snapshot.resource_health.insert((test_agent_id(1), name("db")), down);
+    let down = warren_core::group::state::HealthRecord {
+        status: HealthState::Down,
+        ..Default::default()
+    };
+    view.snapshot
+        .resource_health
+        .insert((test_agent_id(1), name("db")), down);
     view.clone().report(&registry, &one.tunnel);
-    registry.apply_snapshot(&two.tunnel, Snapshot { member: test_agent_id(2), ..view.snapshot });
-    let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("expected an available agent") };
-    assert_eq!((chosen.session.agent, chosen.name.as_str()), (test_agent_id(2), "a2"));
+    registry.apply_snapshot(
+        &two.tunnel,
+        Snapshot {
+            member: test_agent_id(2),
+            ..view.snapshot
+        },
+    );
+    let RouteResult::Agent(chosen) = route_db(&registry) else {
+        panic!("expected an available agent")
+    };
+    assert_eq!(
+        (chosen.session.agent, chosen.name.as_str()),
+        (test_agent_id(2), "a2")
+    );
     let sessions = |number| {
-        registry.own_usage(test_group_id()).get(&test_agent_id(number)).map_or(0, |usage| usage.sessions)
+        registry
+            .own_usage(test_group_id())
+            .get(&test_agent_id(number))
+            .map_or(0, |usage| usage.sessions)
     };
     assert_eq!(sessions(2), 1);
     drop(chosen);
@@ -238,11 +349,19 @@ async fn draining_agent_gets_no_sessions() {
     })
     .await;
     for _ in 0..20 {
-        let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the other one is there") };
+        let RouteResult::Agent(chosen) = route_db(&registry) else {
+            panic!("the other one is there")
+        };
         assert_eq!(chosen.session.agent, test_agent_id(2));
     }
-    let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &Default::default());
-    assert_eq!(evaluation.members[&test_agent_id(1)].status.as_str(), "Draining");
+    let evaluation = evaluate_group(
+        registry.group(test_group_id()).as_deref(),
+        &Default::default(),
+    );
+    assert_eq!(
+        evaluation.members[&test_agent_id(1)].status.as_str(),
+        "Draining"
+    );
     assert_eq!(evaluation.group.status, GroupHealth::AtRisk);
 }
 
@@ -253,25 +372,45 @@ async fn disconnect_drill_rejects_tunnels_until_it_ends() {
     let _stays = connect_agent(&registry, 2, echo_handler).await;
     registry
         .drills()
-        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
+        .begin_drill(
+            test_group_id(),
+            test_agent_id(1),
+            DrillMode::Disconnect,
+            TEST_TIMEOUT,
+        )
         .unwrap();
     assert_eq!(
-        timeout(TEST_TIMEOUT, cut.agent_end.closed()).await.unwrap().reason,
+        timeout(TEST_TIMEOUT, cut.agent_end.closed())
+            .await
+            .unwrap()
+            .reason,
         CloseReason::ConnectionLost
     );
     registry.remove_tunnel(&cut.tunnel);
     let early = connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler).await;
     assert_eq!(early.err(), Some(TunnelAdmissionError::Drill));
     assert_eq!(
-        registry.drills().begin_drill(test_group_id(), test_agent_id(2), DrillMode::Disconnect, TEST_TIMEOUT),
+        registry.drills().begin_drill(
+            test_group_id(),
+            test_agent_id(2),
+            DrillMode::Disconnect,
+            TEST_TIMEOUT
+        ),
         Err(test_agent_id(1)),
         "one at a time"
     );
     registry
         .drills()
-        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, Duration::ZERO)
+        .begin_drill(
+            test_group_id(),
+            test_agent_id(1),
+            DrillMode::Disconnect,
+            Duration::ZERO,
+        )
         .unwrap();
-    connect_agent_with_hello(&registry, 1, Hello::new(1, 3, 0), echo_handler).await.unwrap();
+    connect_agent_with_hello(&registry, 1, Hello::new(1, 3, 0), echo_handler)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -288,11 +427,27 @@ async fn drain_drill_stops_new_sessions() {
         };
         (0..50).map(taker).collect::<BTreeSet<_>>()
     };
-    registry.drills().begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
+    registry
+        .drills()
+        .begin_drill(
+            test_group_id(),
+            test_agent_id(1),
+            DrillMode::Drain,
+            TEST_TIMEOUT,
+        )
+        .unwrap();
     assert_eq!(chosen_agents(), [test_agent_id(2)].into());
-    let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &Default::default());
-    assert_eq!(evaluation.members[&test_agent_id(1)].reason, "out of service for a drill");
-    registry.drills().end_drill(test_group_id(), test_agent_id(1));
+    let evaluation = evaluate_group(
+        registry.group(test_group_id()).as_deref(),
+        &Default::default(),
+    );
+    assert_eq!(
+        evaluation.members[&test_agent_id(1)].reason,
+        "out of service for a drill"
+    );
+    registry
+        .drills()
+        .end_drill(test_group_id(), test_agent_id(1));
     assert_eq!(chosen_agents().len(), 2);
 }
 
@@ -303,19 +458,38 @@ async fn drill_aborts_when_last_other_agent_disconnects() {
     let two = connect_agent(&registry, 2, echo_handler).await;
     group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
     group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
-    registry.drills().begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
-    registry.remove_tunnel(&two.tunnel);
-    let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the member is back") };
-    assert_eq!(chosen.session.agent, test_agent_id(1));
-
-    let two = connect_agent_with_hello(&registry, 2, Hello::new(2, 2, 0), echo_handler).await.unwrap();
     registry
         .drills()
-        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
+        .begin_drill(
+            test_group_id(),
+            test_agent_id(1),
+            DrillMode::Drain,
+            TEST_TIMEOUT,
+        )
+        .unwrap();
+    registry.remove_tunnel(&two.tunnel);
+    let RouteResult::Agent(chosen) = route_db(&registry) else {
+        panic!("the member is back")
+    };
+    assert_eq!(chosen.session.agent, test_agent_id(1));
+
+    let two = connect_agent_with_hello(&registry, 2, Hello::new(2, 2, 0), echo_handler)
+        .await
+        .unwrap();
+    registry
+        .drills()
+        .begin_drill(
+            test_group_id(),
+            test_agent_id(1),
+            DrillMode::Disconnect,
+            TEST_TIMEOUT,
+        )
         .unwrap();
     registry.remove_tunnel(&one.tunnel);
     registry.remove_tunnel(&two.tunnel);
-    connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler).await.unwrap();
+    connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -323,13 +497,22 @@ async fn drill_applies_on_gateway_without_tunnels() {
     let registry = Registry::default();
     registry
         .drills()
-        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
+        .begin_drill(
+            test_group_id(),
+            test_agent_id(1),
+            DrillMode::Disconnect,
+            TEST_TIMEOUT,
+        )
         .unwrap();
     assert_eq!(
-        connect_agent_with_hello(&registry, 1, Hello::new(1, 1, 0), echo_handler).await.err(),
+        connect_agent_with_hello(&registry, 1, Hello::new(1, 1, 0), echo_handler)
+            .await
+            .err(),
         Some(TunnelAdmissionError::Drill)
     );
     let other = connect_agent(&registry, 2, echo_handler).await;
     registry.remove_tunnel(&other.tunnel);
-    connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler).await.unwrap();
+    connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler)
+        .await
+        .unwrap();
 }

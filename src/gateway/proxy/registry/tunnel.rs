@@ -21,7 +21,8 @@ use super::TunnelObservation;
 /// Maximum number of tunnels from one agent to one gateway. An agent has up to 8, and one more while it replaces one.
 pub(crate) const MAX_TUNNELS_PER_AGENT: usize = 9;
 /// Maximum number of those tunnels that are lingering.
-pub(super) const MAX_LINGERING_TUNNELS_PER_AGENT: usize = MAX_TUNNELS_PER_AGENT * (MAX_PREDECESSORS + 1);
+pub(super) const MAX_LINGERING_TUNNELS_PER_AGENT: usize =
+    MAX_TUNNELS_PER_AGENT * (MAX_PREDECESSORS + 1);
 
 /// An agent's tunnel that has passed the echo check.
 #[derive(Debug)]
@@ -68,7 +69,12 @@ impl TunnelAdmissionError {
 }
 
 impl AgentTunnel {
-    pub(super) fn new(id: u64, identity: &PeerIdentity, hello: Hello, handle: TunnelHandle) -> Self {
+    pub(super) fn new(
+        id: u64,
+        identity: &PeerIdentity,
+        hello: Hello,
+        handle: TunnelHandle,
+    ) -> Self {
         let status = handle.status();
         Self {
             id,
@@ -86,20 +92,31 @@ impl AgentTunnel {
     pub(crate) fn observe(&self) -> TunnelObservation {
         let (liveness, draining) = self.liveness_and_draining();
         let rtt = self.handle.stats().rtt;
-        TunnelObservation { slot: self.hello.slot, since: self.since, liveness, rtt, draining }
+        TunnelObservation {
+            slot: self.hello.slot,
+            since: self.since,
+            liveness,
+            rtt,
+            draining,
+        }
     }
 
     /// Returns the tunnel's liveness, and whether the agent is draining it.
     pub(super) fn liveness_and_draining(&self) -> (Liveness, bool) {
         let status = self.status.borrow();
-        let liveness = if status.closed.is_some() { Liveness::Dead } else { status.liveness };
+        let liveness = if status.closed.is_some() {
+            Liveness::Dead
+        } else {
+            status.liveness
+        };
         (liveness, status.peer_drain.is_some())
     }
 
     /// Returns whether the agent announced a drain or a shutdown.
     pub(super) fn announced_shutdown(&self) -> bool {
         let status = self.status.borrow();
-        let closed = |closed: &TunnelClosed| closed.by_peer && closed.reason == CloseReason::Shutdown;
+        let closed =
+            |closed: &TunnelClosed| closed.by_peer && closed.reason == CloseReason::Shutdown;
         status.peer_drain.is_some() || status.closed.as_ref().is_some_and(closed)
     }
 

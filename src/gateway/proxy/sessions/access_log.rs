@@ -51,12 +51,15 @@ impl AccessLog {
     /// Returns the file's path and the I/O error if the file cannot be opened.
     pub fn open(to: &AccessLogTarget, gateway: GatewayId) -> Result<Self, (PathBuf, io::Error)> {
         // Register every result up front. `rate()` misses the first increment of a new series.
-        LineResult::ALL.into_iter().for_each(|result| count_access_log_entries(result, 0));
+        LineResult::ALL
+            .into_iter()
+            .for_each(|result| count_access_log_entries(result, 0));
         match to {
             AccessLogTarget::Off => Ok(Self::Off),
             AccessLogTarget::Log => Ok(Self::Log),
             AccessLogTarget::File(path) => {
-                let line = move |line: &AccessLogEntry, text: &mut Vec<u8>| line.write_json(gateway, text);
+                let line =
+                    move |line: &AccessLogEntry, text: &mut Vec<u8>| line.write_json(gateway, text);
                 let options = AppenderOptions {
                     rotation: LogRotation::External,
                     queue_capacity: 16_384,
@@ -182,16 +185,28 @@ mod tests {
     use crate::sessions::{ResourceKey, SessionLog, SessionMeters};
 
     fn record_session(log: &SessionLog, resource: &str) {
-        let resource_key =
-            ResourceKey { group: GroupId::from_random(1), resource: resource.parse().unwrap() };
+        let resource_key = ResourceKey {
+            group: GroupId::from_random(1),
+            resource: resource.parse().unwrap(),
+        };
         let meters = SessionMeters::for_group("acme/site".into());
-        let entry = log.begin(&resource_key, &meters, "192.0.2.7:9".parse().unwrap(), [7; 16]);
-        entry.end(SessionOutcome::Closed, "a \"detail\"\nof two lines".to_owned());
+        let entry = log.begin(
+            &resource_key,
+            &meters,
+            "192.0.2.7:9".parse().unwrap(),
+            [7; 16],
+        );
+        entry.end(
+            SessionOutcome::Closed,
+            "a \"detail\"\nof two lines".to_owned(),
+        );
     }
 
     fn read_entries(path: &Path) -> Vec<Value> {
         let text = fs::read_to_string(path).unwrap();
-        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        text.lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 
     #[tokio::test]
@@ -210,7 +225,10 @@ mod tests {
         log.flush().await;
 
         let entries = read_entries(&former);
-        assert_eq!((entries.len(), &entries[1]["resource"]), (2, &Value::from("web")));
+        assert_eq!(
+            (entries.len(), &entries[1]["resource"]),
+            (2, &Value::from("web"))
+        );
         let line = &entries[0];
         assert_eq!(line["id"], format!("1@{gateway}"));
         assert_eq!(line["trace_id"], "07".repeat(16));

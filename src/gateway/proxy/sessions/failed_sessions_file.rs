@@ -37,15 +37,19 @@ pub(super) fn load_and_open(
     let mut records = Vec::new();
     for path in [&rotated_path(path, 1), path] {
         match fs::read(path) {
-            Ok(text) => {
-                records.extend(text.split(|byte| *byte == b'\n').filter_map(|line| parse_line(line, now)))
-            }
+            Ok(text) => records.extend(
+                text.split(|byte| *byte == b'\n')
+                    .filter_map(|line| parse_line(line, now)),
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => failed(&error),
         }
     }
     let options = AppenderOptions {
-        rotation: LogRotation::BySize { max_bytes: MAX_FILE_BYTES as u64, keep: 1 },
+        rotation: LogRotation::BySize {
+            max_bytes: MAX_FILE_BYTES as u64,
+            keep: 1,
+        },
         queue_capacity: 1_024,
         count: crate::metrics::count_access_log_entries,
         format_gap: |_, _| {},
@@ -97,7 +101,12 @@ mod tests {
 
     fn record(id: u64, outcome: SessionOutcome, rule: SelectionRule) -> SessionRecord {
         let agent = AgentId::from_random(2);
-        let candidate = |score, excluded| CandidateRecord { member: agent, score, sessions: 3, excluded };
+        let candidate = |score, excluded| CandidateRecord {
+            member: agent,
+            score,
+            sessions: 3,
+            excluded,
+        };
         SessionRecord {
             id,
             group: GroupId::from_random(1),
@@ -114,7 +123,10 @@ mod tests {
             outcome,
             detail: "in\ntwo lines".into(),
             attempts: vec![SessionAttempt {
-                candidates: vec![candidate(f64::INFINITY, Some(Exclusion::NoTunnel)), candidate(0.5, None)],
+                candidates: vec![
+                    candidate(f64::INFINITY, Some(Exclusion::NoTunnel)),
+                    candidate(0.5, None),
+                ],
                 chosen: agent,
                 rule,
                 result: OpenResult::Refused.as_str(),
@@ -129,9 +141,13 @@ mod tests {
 
     #[test]
     fn record_round_trips_through_json_line() {
-        let rules = [SelectionRule::OnlyCandidate, SelectionRule::Panic, SelectionRule::NoCandidate]
-            .into_iter()
-            .chain(Policy::ALL.map(SelectionRule::Policy));
+        let rules = [
+            SelectionRule::OnlyCandidate,
+            SelectionRule::Panic,
+            SelectionRule::NoCandidate,
+        ]
+        .into_iter()
+        .chain(Policy::ALL.map(SelectionRule::Policy));
         let outcomes = [
             SessionOutcome::Reset(ResetReason::Revoked),
             SessionOutcome::NotOpened(SessionFailure::AgentRejected(OpenResult::Timeout)),
@@ -142,7 +158,10 @@ mod tests {
             let mut line = Vec::new();
             format_line(&record, &mut line);
             assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);
-            assert_eq!(format!("{:?}", parse_line(&line, SystemTime::now()).unwrap()), format!("{record:?}"));
+            assert_eq!(
+                format!("{:?}", parse_line(&line, SystemTime::now()).unwrap()),
+                format!("{record:?}")
+            );
         }
     }
 
@@ -150,7 +169,13 @@ mod tests {
     async fn truncated_and_expired_lines_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("failed.jsonl");
-        let ids = |now| load_and_open(&path, now).0.iter().map(|record| record.id).collect::<Vec<_>>();
+        let ids = |now| {
+            load_and_open(&path, now)
+                .0
+                .iter()
+                .map(|record| record.id)
+                .collect::<Vec<_>>()
+        };
         let add = async |id| {
             let appender = load_and_open(&path, SystemTime::now()).1.unwrap();
             appender.append(Box::new(record(
@@ -171,7 +196,8 @@ mod tests {
 
     #[test]
     fn unwritable_path_is_not_fatal() {
-        let (records, appender) = load_and_open(Path::new("/nowhere/failed.jsonl"), SystemTime::now());
+        let (records, appender) =
+            load_and_open(Path::new("/nowhere/failed.jsonl"), SystemTime::now());
         assert!(records.is_empty() && appender.is_none());
     }
 }

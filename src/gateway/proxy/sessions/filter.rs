@@ -56,14 +56,28 @@ impl SessionFilter {
         self.matches_group(record.group)
             && self.id.is_none_or(|id| id == record.id)
             && self.trace.is_none_or(|trace| trace.0 == record.trace)
-            && self.resource.as_ref().is_none_or(|resource| *resource == record.resource)
-            && self.member.is_none_or(|member| record.member == Some(member))
-            && self.caller.as_ref().is_none_or(|caller| caller.matches(record))
+            && self
+                .resource
+                .as_ref()
+                .is_none_or(|resource| *resource == record.resource)
+            && self
+                .member
+                .is_none_or(|member| record.member == Some(member))
+            && self
+                .caller
+                .as_ref()
+                .is_none_or(|caller| caller.matches(record))
             && self.since.is_none_or(|since| record.opened >= since)
             && (!self.failed || record.outcome.is_failure())
             && self.until.is_none_or(|until| record.opened < until)
-            && self.outcome.as_deref().is_none_or(|outcome| outcome == record.outcome.as_str())
-            && self.outdated_in.as_ref().is_none_or(|registry| registry.is_outdated(record))
+            && self
+                .outcome
+                .as_deref()
+                .is_none_or(|outcome| outcome == record.outcome.as_str())
+            && self
+                .outdated_in
+                .as_ref()
+                .is_none_or(|registry| registry.is_outdated(record))
             && self.text.matches(record)
     }
 
@@ -72,7 +86,9 @@ impl SessionFilter {
     }
 
     pub(super) fn is_in_scope(&self, group: GroupId) -> bool {
-        self.within.as_ref().is_none_or(|groups| groups.contains(&group))
+        self.within
+            .as_ref()
+            .is_none_or(|groups| groups.contains(&group))
     }
 }
 
@@ -94,7 +110,11 @@ pub struct CallerFilter {
 
 impl CallerFilter {
     pub fn new(text: &str) -> Self {
-        Self { name: text.to_owned(), ip: text.parse().ok(), address: text.parse().ok() }
+        Self {
+            name: text.to_owned(),
+            ip: text.parse().ok(),
+            address: text.parse().ok(),
+        }
     }
 
     fn matches(&self, record: &SessionRecord) -> bool {

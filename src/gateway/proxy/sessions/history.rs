@@ -43,9 +43,15 @@ impl HistoryCursor {
 
 impl SessionHistory {
     /// Adds a record, and returns the one that it evicts.
-    pub(super) fn add(&mut self, tenant: Tenant, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
+    pub(super) fn add(
+        &mut self,
+        tenant: Tenant,
+        record: Box<SessionRecord>,
+    ) -> Option<Box<SessionRecord>> {
         match record.outcome.is_failure() {
-            true if record.outcome.is_rejection() => self.rejected.add(tenant, record, MAX_REJECTED),
+            true if record.outcome.is_rejection() => {
+                self.rejected.add(tenant, record, MAX_REJECTED)
+            }
             true => self.failed.add(tenant, record, MAX_FAILED),
             false => self.closed.add(tenant, record, MAX_CLOSED),
         }
@@ -67,8 +73,9 @@ impl SessionHistory {
             (&self.failed, &mut cursor.failed),
             (&self.closed, &mut cursor.closed),
         ];
-        let candidates =
-            buffers.into_iter().filter_map(|(buffer, at)| Some((buffer.record_before(*at)?, at)));
+        let candidates = buffers
+            .into_iter()
+            .filter_map(|(buffer, at)| Some((buffer.record_before(*at)?, at)));
         let ((position, found), at) = candidates.max_by_key(|((_, record), _)| record.closed)?;
         *at = position;
         Some(found)
@@ -86,12 +93,19 @@ impl RecordBuffer {
         self.next_position += 1;
         self.records.insert(position, record);
         self.update_positions(tenant, |positions| positions.push_back(position));
-        let &(_, largest) = self.by_count.last().filter(|_| self.records.len() > capacity)?;
+        let &(_, largest) = self
+            .by_count
+            .last()
+            .filter(|_| self.records.len() > capacity)?;
         let oldest = self.update_positions(largest, VecDeque::pop_front)?;
         self.records.remove(&oldest)
     }
 
-    fn update_positions<T>(&mut self, tenant: Tenant, change: impl FnOnce(&mut VecDeque<usize>) -> T) -> T {
+    fn update_positions<T>(
+        &mut self,
+        tenant: Tenant,
+        change: impl FnOnce(&mut VecDeque<usize>) -> T,
+    ) -> T {
         let positions = self.positions.entry(tenant).or_default();
         self.by_count.remove(&(positions.len(), tenant));
         let result = change(positions);
@@ -105,6 +119,9 @@ impl RecordBuffer {
 
     /// Returns the newest record before this position, and its own position.
     fn record_before(&self, position: usize) -> Option<(usize, &SessionRecord)> {
-        self.records.range(..position).next_back().map(|(position, record)| (*position, &**record))
+        self.records
+            .range(..position)
+            .next_back()
+            .map(|(position, record)| (*position, &**record))
     }
 }

@@ -41,7 +41,11 @@ impl ActiveSession {
     /// A forwarded session has a record on two gateways. Once it is open, only the second knows the agent. If
     /// it never opens, only the first knows the final outcome.
     pub(super) fn is_counted_by_peer(&self) -> bool {
-        if self.meter.is_some() { self.record.member.is_none() } else { !self.is_local() }
+        if self.meter.is_some() {
+            self.record.member.is_none()
+        } else {
+            !self.is_local()
+        }
     }
 
     pub(super) fn usage(&self) -> SessionUsage {
@@ -62,7 +66,11 @@ impl ActiveSession {
 
     pub(super) fn current_record(&self) -> SessionRecord {
         let (bytes_up, bytes_down) = self.bytes_transferred();
-        SessionRecord { bytes_up, bytes_down, ..(*self.record).clone() }
+        SessionRecord {
+            bytes_up,
+            bytes_down,
+            ..(*self.record).clone()
+        }
     }
 
     pub(super) fn to_traced_session(&self) -> TracedSession {
@@ -77,7 +85,10 @@ impl ActiveSession {
     pub(super) fn bytes_transferred(&self) -> (u64, u64) {
         let (up, down) = self.bytes_before_reuse;
         let count = |meter: &Arc<SessionMeter>| {
-            (meter.sent().saturating_sub(up), meter.received().saturating_sub(down))
+            (
+                meter.sent().saturating_sub(up),
+                meter.received().saturating_sub(down),
+            )
         };
         self.meter.as_ref().map_or((0, 0), count)
     }

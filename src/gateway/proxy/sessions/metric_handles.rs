@@ -23,7 +23,8 @@ pub struct SessionMeters {
 impl SessionMeters {
     pub fn for_group(label: Arc<str>) -> Arc<Self> {
         let group = || label.to_string();
-        let bytes = |direction| counter!(SESSION_BYTES_TOTAL, "group" => group(), "direction" => direction);
+        let bytes =
+            |direction| counter!(SESSION_BYTES_TOTAL, "group" => group(), "direction" => direction);
         // Register every result up front. `rate()` misses the first increment of a new series.
         for result in SessionOutcome::terminal_outcome_codes() {
             counter!(SESSIONS_TOTAL, "group" => group(), "result" => result).increment(0);
@@ -46,7 +47,8 @@ impl SessionMeters {
         if result == CLOSED {
             self.closed.increment(1);
         } else {
-            counter!(SESSIONS_TOTAL, "group" => self.label.to_string(), "result" => result).increment(1);
+            counter!(SESSIONS_TOTAL, "group" => self.label.to_string(), "result" => result)
+                .increment(1);
         }
     }
 
@@ -59,6 +61,8 @@ impl SessionMeters {
 
 impl fmt::Debug for SessionMeters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SessionMeters").field("label", &self.label).finish_non_exhaustive()
+        f.debug_struct("SessionMeters")
+            .field("label", &self.label)
+            .finish_non_exhaustive()
     }
 }

@@ -56,7 +56,9 @@ impl SessionFailure {
             Self::CallerDenied | Self::Rejected(_) => OpenResult::Denied,
             Self::Stopping => OpenResult::Draining,
             Self::NoAgent | Self::SessionLimit => OpenResult::Busy,
-            Self::TunnelLost | Self::AgentTimeout | Self::CallerDisconnected => OpenResult::Internal,
+            Self::TunnelLost | Self::AgentTimeout | Self::CallerDisconnected => {
+                OpenResult::Internal
+            }
         }
     }
 
@@ -64,7 +66,9 @@ impl SessionFailure {
     pub(crate) fn http_status(self) -> StatusCode {
         match self {
             Self::Rejected("invalid_token" | "token_expired") => StatusCode::UNAUTHORIZED,
-            Self::Rejected("locked" | "resource_not_allowed") | Self::CallerDenied => StatusCode::FORBIDDEN,
+            Self::Rejected("locked" | "resource_not_allowed") | Self::CallerDenied => {
+                StatusCode::FORBIDDEN
+            }
             Self::AgentTimeout => StatusCode::GATEWAY_TIMEOUT,
             _ => status_for_open_result(self.open_result()),
         }
@@ -113,7 +117,10 @@ impl SessionOutcome {
 
     /// Returns whether an unauthenticated client can cause this outcome.
     pub(super) const fn is_rejection(self) -> bool {
-        matches!(self, Self::NotOpened(SessionFailure::CallerDenied | SessionFailure::Rejected(_)))
+        matches!(
+            self,
+            Self::NotOpened(SessionFailure::CallerDenied | SessionFailure::Rejected(_))
+        )
     }
 
     /// Returns the codes of all final outcomes, except for rejections with a custom reason.
@@ -122,20 +129,27 @@ impl SessionOutcome {
     }
 
     fn final_outcomes() -> impl Iterator<Item = Self> {
-        let rejected = OpenResult::ALL.iter().filter(|result| **result != OpenResult::Ok);
-        let failed = rejected.map(|result| SessionFailure::AgentRejected(*result)).chain([
-            SessionFailure::AgentRejected(OpenResult::Other(u8::MAX)),
-            SessionFailure::TunnelLost,
-            SessionFailure::AgentTimeout,
-            SessionFailure::NoAgent,
-            SessionFailure::UnknownResource,
-            SessionFailure::CallerDisconnected,
-            SessionFailure::CallerDenied,
-            SessionFailure::SessionLimit,
-            SessionFailure::Stopping,
-        ]);
+        let rejected = OpenResult::ALL
+            .iter()
+            .filter(|result| **result != OpenResult::Ok);
+        let failed = rejected
+            .map(|result| SessionFailure::AgentRejected(*result))
+            .chain([
+                SessionFailure::AgentRejected(OpenResult::Other(u8::MAX)),
+                SessionFailure::TunnelLost,
+                SessionFailure::AgentTimeout,
+                SessionFailure::NoAgent,
+                SessionFailure::UnknownResource,
+                SessionFailure::CallerDisconnected,
+                SessionFailure::CallerDenied,
+                SessionFailure::SessionLimit,
+                SessionFailure::Stopping,
+            ]);
         let reset = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
-        failed.map(Self::NotOpened).chain([Self::Closed, Self::Retired]).chain(reset)
+        failed
+            .map(Self::NotOpened)
+            .chain([Self::Closed, Self::Retired])
+            .chain(reset)
     }
 }
 
@@ -155,7 +169,9 @@ impl TryFrom<String> for SessionOutcome {
 
     /// Parses a code. If several outcomes share it, returns the first.
     fn try_from(code: String) -> Result<Self, UnknownOutcome> {
-        Self::final_outcomes().find(|end| end.as_str() == code).ok_or(UnknownOutcome(code))
+        Self::final_outcomes()
+            .find(|end| end.as_str() == code)
+            .ok_or(UnknownOutcome(code))
     }
 }
 
@@ -165,7 +181,10 @@ mod tests {
 
     #[test]
     fn every_outcome_code_is_documented() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/status-codes.md");
+        let page = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/status-codes.md"
+        );
         let page = std::fs::read_to_string(page).unwrap();
         let ends = SessionOutcome::terminal_outcome_codes();
         assert!(

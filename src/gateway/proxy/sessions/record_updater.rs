@@ -17,8 +17,8 @@ use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_tunnel::SessionMeter;
 
 use super::{
-    ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, failed_sessions_file,
-    live_record::ActiveSession,
+    ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome,
+    failed_sessions_file, live_record::ActiveSession,
 };
 
 /// A handle for updating a running session's record. Dropping it without calling [`SessionRecorder::end`]
@@ -45,7 +45,9 @@ impl SessionRecorder {
 
     /// Returns the session ID that appears in the caller's errors and in gateway and agent logs.
     pub(crate) fn public_id(&self) -> String {
-        self.origin_id.clone().unwrap_or_else(|| self.log.public_id(self.id))
+        self.origin_id
+            .clone()
+            .unwrap_or_else(|| self.log.public_id(self.id))
     }
 
     pub(crate) fn trace(&self) -> [u8; 16] {
@@ -78,7 +80,10 @@ impl SessionRecorder {
         let mut label = "the agent".to_owned();
         self.update(|active| {
             let record = &active.record;
-            let is_authenticated = record.caller_name.as_ref().is_some_and(|name| !name.is_empty());
+            let is_authenticated = record
+                .caller_name
+                .as_ref()
+                .is_some_and(|name| !name.is_empty());
             if is_authenticated && record.member.is_some() && !record.member_name.is_empty() {
                 label = format!("agent {}", record.member_name);
             }
@@ -87,7 +92,12 @@ impl SessionRecorder {
     }
 
     /// Records that the session is being tried on this agent.
-    pub(crate) fn record_attempt_started(&self, member: AgentId, name: String, targets: Arc<[String]>) {
+    pub(crate) fn record_attempt_started(
+        &self,
+        member: AgentId,
+        name: String,
+        targets: Arc<[String]>,
+    ) {
         if !self.is_internal {
             self.publish_as_open();
         }
@@ -109,7 +119,11 @@ impl SessionRecorder {
             active.push_attempt(attempt);
             active.meter = Some(meter);
         };
-        if self.is_internal { self.update(change) } else { self.update_and_emit_attempt_spans(change) }
+        if self.is_internal {
+            self.update(change)
+        } else {
+            self.update_and_emit_attempt_spans(change)
+        }
     }
 
     /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted are
@@ -134,7 +148,9 @@ impl SessionRecorder {
     /// Emits the span for an attempt to forward the session, if it is traced.
     pub(crate) fn record_forward_attempt(&self, attempt: &ForwardAttempt) {
         if self.log.spans.is_sampled(self.trace) {
-            self.log.spans.emit_forward_span(TraceId(self.trace), self.id, attempt);
+            self.log
+                .spans
+                .emit_forward_span(TraceId(self.trace), self.id, attempt);
         }
     }
 
@@ -152,7 +168,9 @@ impl SessionRecorder {
     fn update_and_emit_attempt_spans(&self, change: impl FnOnce(&mut ActiveSession)) {
         let is_sampled = self.log.spans.is_sampled(self.trace);
         let mut log = self.log.state.lock();
-        let Some(active) = log.open.get_mut(&self.id) else { return };
+        let Some(active) = log.open.get_mut(&self.id) else {
+            return;
+        };
         change(active);
         let traced = is_sampled.then(|| active.to_traced_session());
         drop(log);
@@ -178,10 +196,16 @@ impl SessionRecorder {
         let closed = Some(SystemTime::now());
         let is_sampled = self.log.spans.is_sampled(self.trace);
         let mut log = self.log.state.lock();
-        let Some(mut active) = log.remove_open(self.id) else { return };
+        let Some(mut active) = log.remove_open(self.id) else {
+            return;
+        };
         (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
         let request = &active.record.detail;
-        let detail = if detail.starts_with(request) { detail } else { format!("{request}: {detail}") };
+        let detail = if detail.starts_with(request) {
+            detail
+        } else {
+            format!("{request}: {detail}")
+        };
         active.record.closed = closed;
         active.record.outcome = outcome;
         active.record.detail = detail;
@@ -190,18 +214,31 @@ impl SessionRecorder {
         let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
         active.count_ended(&mut log.sample, is_listed);
         let traced = (is_sampled && is_listed).then(|| active.to_traced_session());
-        let line = if is_listed { self.log.access_log.entry_for(&active) } else { None };
+        let line = if is_listed {
+            self.log.access_log.entry_for(&active)
+        } else {
+            None
+        };
         // Sessions that fail during shutdown would push out the failures that operators look for.
-        let should_persist = outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
+        let should_persist =
+            outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
         let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
-        let failed_log = failed_log
-            .map(|failed_log| (failed_log, failed_sessions_file::truncate_candidates(&active.record)));
+        let failed_log = failed_log.map(|failed_log| {
+            (
+                failed_log,
+                failed_sessions_file::truncate_candidates(&active.record),
+            )
+        });
         let failure = outcome.is_failure().then(|| {
             let record = &active.record;
             let caller = record.caller_name.clone().filter(|name| !name.is_empty());
             (record.resource.clone(), caller, record.detail.clone())
         });
-        let oldest = if is_listed { log.add_ended(active.record) } else { None };
+        let oldest = if is_listed {
+            log.add_ended(active.record)
+        } else {
+            None
+        };
         drop(log);
         if let Some((resource, caller, detail)) = failure {
             sampled!(
@@ -239,7 +276,10 @@ impl SessionRecorder {
 impl Drop for SessionRecorder {
     fn drop(&mut self) {
         let (failure, detail) = match self.drop_is_disconnect.load(Relaxed) {
-            true => (SessionFailure::CallerDisconnected, "caller disconnected before the session opened"),
+            true => (
+                SessionFailure::CallerDisconnected,
+                "caller disconnected before the session opened",
+            ),
             false => (SessionFailure::Stopping, "gateway shut down"),
         };
         self.close(SessionOutcome::NotOpened(failure), detail.to_owned());

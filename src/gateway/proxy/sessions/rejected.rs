@@ -43,8 +43,13 @@ impl RejectionLimits {
         let source = client_source_address(record.caller.ip());
         let reason = record.outcome.as_str();
         let key = (record.group, record.resource.clone(), source, reason);
-        let Some(similar) = self.per_source.sample(key, now) else { return false };
-        let Some(others) = self.per_resource.sample((record.group, record.resource.clone()), now) else {
+        let Some(similar) = self.per_source.sample(key, now) else {
+            return false;
+        };
+        let Some(others) = self
+            .per_resource
+            .sample((record.group, record.resource.clone()), now)
+        else {
             return false;
         };
         if similar + others > 0 {
@@ -76,8 +81,15 @@ impl SessionLog {
         reason: &'static str,
         detail: &str,
     ) -> String {
-        let unknown = || Some(ResourceKey { group: NO_GROUP, resource: "unknown".parse().ok()? });
-        let Some(key) = resource_key.cloned().or_else(unknown) else { return String::new() };
+        let unknown = || {
+            Some(ResourceKey {
+                group: NO_GROUP,
+                resource: "unknown".parse().ok()?,
+            })
+        };
+        let Some(key) = resource_key.cloned().or_else(unknown) else {
+            return String::new();
+        };
         let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
         record.closed = Some(record.opened);
         record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));
@@ -87,7 +99,8 @@ impl SessionLog {
         log.last_id += 1;
         record.id = log.last_id;
         let is_listed = log.rejections.admit(&mut record, Instant::now());
-        log.sample.add_failure(record.group, record.to_recent_failure(is_listed));
+        log.sample
+            .add_failure(record.group, record.to_recent_failure(is_listed));
         if is_listed {
             log.add_ended(record);
         }
@@ -104,11 +117,20 @@ mod tests {
     };
 
     fn failed_records(log: &SessionLog, filter: SessionFilter) -> Vec<SessionRecord> {
-        log.list(&SessionFilter { failed: true, ended: true, limit: usize::MAX, ..filter }).0
+        log.list(&SessionFilter {
+            failed: true,
+            ended: true,
+            limit: usize::MAX,
+            ..filter
+        })
+        .0
     }
 
     fn resource_key(resource: &str) -> ResourceKey {
-        ResourceKey { group: test_group_id(), resource: name(resource) }
+        ResourceKey {
+            group: test_group_id(),
+            resource: name(resource),
+        }
     }
 
     fn source(host: u8) -> SocketAddr {
@@ -118,17 +140,41 @@ mod tests {
     #[test]
     fn one_source_cannot_hide_the_rejections_of_another() {
         let log = SessionLog::default();
-        log.record_rejection(Some(&resource_key("db")), source(1), "invalid_token", "invalid token");
+        log.record_rejection(
+            Some(&resource_key("db")),
+            source(1),
+            "invalid_token",
+            "invalid token",
+        );
         let record = failed_records(&log, SessionFilter::default()).remove(0);
         let mut limits = RejectionLimits::default();
         let now = Instant::now();
-        assert_eq!((0..1_000).filter(|_| limits.admit(&mut record.clone(), now)).count(), 5);
-        let mut admit =
-            |host| limits.admit(&mut SessionRecord { caller: source(host), ..record.clone() }, now);
-        assert_eq!((2..200).filter(|host| admit(*host)).count(), 45, "the resource has a limit, too");
+        assert_eq!(
+            (0..1_000)
+                .filter(|_| limits.admit(&mut record.clone(), now))
+                .count(),
+            5
+        );
+        let mut admit = |host| {
+            limits.admit(
+                &mut SessionRecord {
+                    caller: source(host),
+                    ..record.clone()
+                },
+                now,
+            )
+        };
+        assert_eq!(
+            (2..200).filter(|host| admit(*host)).count(),
+            45,
+            "the resource has a limit, too"
+        );
         let mut later = record;
         assert!(limits.admit(&mut later, now + Duration::from_secs(10)));
-        assert_eq!(later.detail, "invalid token (earlier rejections not listed: 1148)");
+        assert_eq!(
+            later.detail,
+            "invalid token (earlier rejections not listed: 1148)"
+        );
     }
 
     #[test]
@@ -142,11 +188,21 @@ mod tests {
         end(&resource_key("db"), SessionFailure::NoAgent);
         for number in 0..=MAX_FAILED {
             let resource_key = resource_key(&format!("r{number}"));
-            log.record_rejection(Some(&resource_key), source(1), "invalid_token", "invalid token");
+            log.record_rejection(
+                Some(&resource_key),
+                source(1),
+                "invalid_token",
+                "invalid token",
+            );
             end(&resource_key, SessionFailure::CallerDenied);
         }
-        let oldest = failed_records(&log, SessionFilter::default()).pop().unwrap();
-        assert_eq!(oldest.outcome, SessionOutcome::NotOpened(SessionFailure::NoAgent));
+        let oldest = failed_records(&log, SessionFilter::default())
+            .pop()
+            .unwrap();
+        assert_eq!(
+            oldest.outcome,
+            SessionOutcome::NotOpened(SessionFailure::NoAgent)
+        );
     }
 
     #[test]
@@ -157,7 +213,10 @@ mod tests {
         assert!(
             failed_records(
                 &log,
-                SessionFilter { within: Some([test_group_id()].into()), ..Default::default() }
+                SessionFilter {
+                    within: Some([test_group_id()].into()),
+                    ..Default::default()
+                }
             )
             .is_empty()
         );

@@ -9,7 +9,8 @@ use std::{
 use parking_lot::MutexGuard;
 
 use super::{
-    SessionFilter, SessionListPosition, SessionLog, SessionLogState, SessionRecord, history::HistoryCursor,
+    SessionFilter, SessionListPosition, SessionLog, SessionLogState, SessionRecord,
+    history::HistoryCursor,
 };
 
 /// Number of records examined each time the lock is taken.
@@ -50,14 +51,26 @@ impl<'a> SessionSearch<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
         let is_past_open = filter.after.is_some_and(|page_end| page_end.closed_ms > 0);
         let state = log.state.lock();
-        let has_open = || state.counts.keys().any(|group| filter.matches_group(*group));
+        let has_open = || {
+            state
+                .counts
+                .keys()
+                .any(|group| filter.matches_group(*group))
+        };
         // Open sessions never match a filter for failed ones.
         let phase = if !is_past_open && !filter.failed && !filter.omit_open && has_open() {
             SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
         } else {
             SearchPhase::after_open_sessions(&state, filter)
         };
-        Self { log, filter, phase, found: Vec::new(), counts: BTreeMap::new(), open: BTreeSet::new() }
+        Self {
+            log,
+            filter,
+            phase,
+            found: Vec::new(),
+            counts: BTreeMap::new(),
+            open: BTreeSet::new(),
+        }
     }
 
     /// Examines the next batch of sessions. Returns false once the search is complete.
@@ -66,9 +79,11 @@ impl<'a> SessionSearch<'a> {
         self.phase = match self.phase {
             SearchPhase::Open(before) => self.scan_open(&state, before),
             SearchPhase::Ended(cursor) => self.scan_ended(&state, cursor),
-            SearchPhase::Seeking { page_end, cursor, by_time } => {
-                SearchPhase::seek_page_end(&state, page_end, cursor, by_time)
-            }
+            SearchPhase::Seeking {
+                page_end,
+                cursor,
+                by_time,
+            } => SearchPhase::seek_page_end(&state, page_end, cursor, by_time),
             SearchPhase::Done => SearchPhase::Done,
         };
         // Otherwise, the next step would take the lock again before a waiting session has woken up.
@@ -80,7 +95,10 @@ impl<'a> SessionSearch<'a> {
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
         let log = self.log.state.lock();
-        let in_scope = log.counts.iter().filter(|(group, _)| self.filter.is_in_scope(**group));
+        let in_scope = log
+            .counts
+            .iter()
+            .filter(|(group, _)| self.filter.is_in_scope(**group));
         (self.found, in_scope.map(|(_, open)| open.local).sum())
     }
 
@@ -97,12 +115,21 @@ impl<'a> SessionSearch<'a> {
         is_counted_by_peer: bool,
         copy: impl FnOnce() -> SessionRecord,
     ) {
-        let Some(interval_s) = self.filter.count_interval_s else { return self.found.push(copy()) };
+        let Some(interval_s) = self.filter.count_interval_s else {
+            return self.found.push(copy());
+        };
         if is_counted_by_peer {
             return;
         }
-        let opened_s = record.opened.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        *self.counts.entry((opened_s - opened_s % interval_s, record.outcome.as_str())).or_default() += 1;
+        let opened_s = record
+            .opened
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs();
+        *self
+            .counts
+            .entry((opened_s - opened_s % interval_s, record.outcome.as_str()))
+            .or_default() += 1;
     }
 
     fn scan_open(&mut self, log: &SessionLogState, before: u64) -> SearchPhase {
@@ -113,11 +140,16 @@ impl<'a> SessionSearch<'a> {
             }
             next = Some(*id);
             if self.filter.matches_group(active.group) && self.filter.matches(&active.record) {
-                self.add_match(&active.record, active.is_counted_by_peer(), || active.current_record());
+                self.add_match(&active.record, active.is_counted_by_peer(), || {
+                    active.current_record()
+                });
                 self.open.insert(*id);
             }
         }
-        next.map_or_else(|| SearchPhase::after_open_sessions(log, self.filter), SearchPhase::Open)
+        next.map_or_else(
+            || SearchPhase::after_open_sessions(log, self.filter),
+            SearchPhase::Open,
+        )
     }
 
     fn scan_ended(&mut self, log: &SessionLogState, mut cursor: HistoryCursor) -> SearchPhase {
@@ -125,7 +157,11 @@ impl<'a> SessionSearch<'a> {
             cursor = cursor.failures_only();
         }
         for _ in 0..BATCH_SIZE {
-            let Some(record) = log.history.next_older(&mut cursor).filter(|_| !self.has_enough()) else {
+            let Some(record) = log
+                .history
+                .next_older(&mut cursor)
+                .filter(|_| !self.has_enough())
+            else {
                 return SearchPhase::Done;
             };
             if self.filter.matches(record) && !self.open.contains(&record.id) {
@@ -150,9 +186,16 @@ impl SearchPhase {
         mut by_time: HistoryCursor,
     ) -> Self {
         for _ in 0..BATCH_SIZE {
-            let Some(record) = log.history.next_older(&mut cursor) else { return Self::Ended(by_time) };
-            let closed = record.closed.and_then(|closed| closed.duration_since(UNIX_EPOCH).ok());
-            let order = closed.unwrap_or_default().as_millis().cmp(&page_end.closed_ms.into());
+            let Some(record) = log.history.next_older(&mut cursor) else {
+                return Self::Ended(by_time);
+            };
+            let closed = record
+                .closed
+                .and_then(|closed| closed.duration_since(UNIX_EPOCH).ok());
+            let order = closed
+                .unwrap_or_default()
+                .as_millis()
+                .cmp(&page_end.closed_ms.into());
             if order.is_eq() && record.id == page_end.id {
                 return Self::Ended(cursor);
             }
@@ -160,7 +203,11 @@ impl SearchPhase {
                 by_time = cursor;
             }
         }
-        Self::Seeking { page_end, cursor, by_time }
+        Self::Seeking {
+            page_end,
+            cursor,
+            by_time,
+        }
     }
 
     fn after_open_sessions(log: &SessionLogState, filter: &SessionFilter) -> Self {

@@ -43,7 +43,10 @@ pub(crate) struct ForwardAttempt {
 
 impl SessionTracer {
     pub fn new(tracer: Tracer, gateway: GatewayId) -> Self {
-        Self { tracer, gateway: Some(gateway) }
+        Self {
+            tracer,
+            gateway: Some(gateway),
+        }
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -58,7 +61,8 @@ impl SessionTracer {
     pub(crate) fn emit_attempt_spans(&self, traced: &TracedSession) {
         let attempts = &traced.record.attempts;
         for (index, attempt) in attempts.iter().enumerate() {
-            self.tracer.emit(traced.attempt_span(attempt, index, self.gateway));
+            self.tracer
+                .emit(traced.attempt_span(attempt, index, self.gateway));
         }
     }
 
@@ -67,7 +71,8 @@ impl SessionTracer {
     }
 
     pub(crate) fn emit_forward_span(&self, trace: TraceId, record: u64, attempt: &ForwardAttempt) {
-        self.tracer.emit(attempt.span(trace, record, gateway_number(self.gateway)));
+        self.tracer
+            .emit(attempt.span(trace, record, gateway_number(self.gateway)));
     }
 }
 
@@ -83,19 +88,37 @@ impl TracedSession {
             ("warren.session.outcome", record.outcome.as_str().into()),
             ("warren.session.bytes_to_target", record.bytes_up.into()),
             ("warren.session.bytes_to_caller", record.bytes_down.into()),
-            ("warren.session.attempts", (record.attempts.len() as u64).into()),
+            (
+                "warren.session.attempts",
+                (record.attempts.len() as u64).into(),
+            ),
             ("client.address", record.caller.ip().to_string().into()),
             ("client.port", u64::from(record.caller.port()).into()),
         ];
         let optional = [
-            ("warren.gateway.id", gateway.map(|gateway| gateway.to_string())),
-            ("warren.agent.id", record.member.map(|member| member.to_string())),
+            (
+                "warren.gateway.id",
+                gateway.map(|gateway| gateway.to_string()),
+            ),
+            (
+                "warren.agent.id",
+                record.member.map(|member| member.to_string()),
+            ),
             ("warren.agent.name", Some(record.member_name.clone())),
-            ("warren.caller.name", record.caller_name.as_deref().map(str::to_owned)),
+            (
+                "warren.caller.name",
+                record.caller_name.as_deref().map(str::to_owned),
+            ),
             ("warren.message", Some(record.detail.clone())),
         ];
-        let present = optional.into_iter().filter_map(|(key, text)| Some((key, text?)));
-        attributes.extend(present.filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key, text.into())));
+        let present = optional
+            .into_iter()
+            .filter_map(|(key, text)| Some((key, text?)));
+        attributes.extend(
+            present
+                .filter(|(_, text)| !text.is_empty())
+                .map(|(key, text)| (key, text.into())),
+        );
         let failed = record.outcome.is_failure();
         if failed {
             attributes.push(("error.type", record.outcome.as_str().into()));
@@ -119,7 +142,12 @@ impl TracedSession {
     }
 
     /// Builds the span of the attempt at `index` in the record.
-    fn attempt_span(&self, attempt: &SessionAttempt, index: usize, gateway: Option<GatewayId>) -> Span {
+    fn attempt_span(
+        &self,
+        attempt: &SessionAttempt,
+        index: usize,
+        gateway: Option<GatewayId>,
+    ) -> Span {
         let trace = self.trace_id();
         let gateway = gateway_number(gateway);
         let id = match attempt.number {
@@ -130,7 +158,10 @@ impl TracedSession {
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.agent.id", attempt.chosen.to_string().into()),
             ("warren.routing.rule", attempt.rule.as_str().into()),
-            ("warren.routing.candidates", (attempt.candidates.len() as u64).into()),
+            (
+                "warren.routing.candidates",
+                (attempt.candidates.len() as u64).into(),
+            ),
             ("warren.result", attempt.result.into()),
         ];
         let failure = add_error_attribute_if_failed(attempt.result, &mut attributes);
@@ -166,8 +197,10 @@ impl ForwardAttempt {
             // A session may have several forwarding attempts. The start time makes their IDs unique.
             None => SpanId::for_unsent_attempt(trace, gateway, record, unix_nanos(self.start)),
         };
-        let mut attributes: Vec<(&'static str, AttributeValue)> =
-            vec![("warren.gateway.id", self.to.to_string().into()), ("warren.result", self.result.into())];
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
+            ("warren.gateway.id", self.to.to_string().into()),
+            ("warren.result", self.result.into()),
+        ];
         let failure = add_error_attribute_if_failed(self.result, &mut attributes);
         Span {
             trace,
@@ -190,7 +223,8 @@ fn add_error_attribute_if_failed(
     result: &'static str,
     attributes: &mut Vec<(&'static str, AttributeValue)>,
 ) -> Option<String> {
-    let is_ok = result == OpenResult::Ok.as_str() || result == SessionFailure::CallerDisconnected.as_str();
+    let is_ok =
+        result == OpenResult::Ok.as_str() || result == SessionFailure::CallerDisconnected.as_str();
     (!is_ok).then(|| {
         attributes.push(("error.type", result.into()));
         result.to_owned()
@@ -202,7 +236,9 @@ fn gateway_number(gateway: Option<GatewayId>) -> u64 {
 }
 
 fn unix_nanos(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 

@@ -30,8 +30,15 @@ struct SearchWord {
 impl TextSearch {
     /// Splits `text` at spaces and slashes, so that `GROUP/RESOURCE` matches.
     pub fn new(text: &str, group_names: &BTreeMap<GroupId, String>) -> Self {
-        let words = text.split(|c: char| c.is_whitespace() || c == '/').filter(|word| !word.is_empty());
-        Self(words.take(MAX_WORDS).map(|word| SearchWord::new(word, group_names)).collect())
+        let words = text
+            .split(|c: char| c.is_whitespace() || c == '/')
+            .filter(|word| !word.is_empty());
+        Self(
+            words
+                .take(MAX_WORDS)
+                .map(|word| SearchWord::new(word, group_names))
+                .collect(),
+        )
     }
 
     pub(super) fn matches(&self, record: &SessionRecord) -> bool {
@@ -43,8 +50,15 @@ impl SearchWord {
     fn new(word: &str, group_names: &BTreeMap<GroupId, String>) -> Self {
         Self {
             text: word.to_owned(),
-            groups: group_names.iter().filter(|(_, name)| contains(name, word)).map(|(id, _)| *id).collect(),
-            number: word.split('@').next().and_then(|number| number.parse().ok()),
+            groups: group_names
+                .iter()
+                .filter(|(_, name)| contains(name, word))
+                .map(|(id, _)| *id)
+                .collect(),
+            number: word
+                .split('@')
+                .next()
+                .and_then(|number| number.parse().ok()),
             trace: word.parse().ok(),
             agent: word.parse().ok(),
             may_be_address: word.contains(['.', ':']),
@@ -70,5 +84,7 @@ impl SearchWord {
 
 /// `word` must not be empty.
 fn contains(text: &str, word: &str) -> bool {
-    text.as_bytes().windows(word.len()).any(|window| window.eq_ignore_ascii_case(word.as_bytes()))
+    text.as_bytes()
+        .windows(word.len())
+        .any(|window| window.eq_ignore_ascii_case(word.as_bytes()))
 }

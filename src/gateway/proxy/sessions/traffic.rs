@@ -27,7 +27,10 @@ use ring::{Resolution, Ring};
 /// Seconds between two samples. It divides every step.
 pub const SAMPLE_INTERVAL_S: u64 = 2;
 /// The period that current rates cover.
-const CURRENT: Resolution = Resolution { step_s: SAMPLE_INTERVAL_S, steps: 5 };
+const CURRENT: Resolution = Resolution {
+    step_s: SAMPLE_INTERVAL_S,
+    steps: 5,
+};
 /// Maximum number of agents per group with a series of their own. Others count only toward the total.
 const MAX_AGENT_SERIES: usize = 32;
 /// When a group has [`MAX_AGENT_SERIES`], a new agent replaces one that has been idle for this many seconds.
@@ -50,9 +53,18 @@ impl HistoryRange {
 
     const fn resolution(self) -> Resolution {
         match self {
-            Self::TenMinutes => Resolution { step_s: 10, steps: 60 },
-            Self::Hour => Resolution { step_s: 60, steps: 60 },
-            Self::Day => Resolution { step_s: 900, steps: 96 },
+            Self::TenMinutes => Resolution {
+                step_s: 10,
+                steps: 60,
+            },
+            Self::Hour => Resolution {
+                step_s: 60,
+                steps: 60,
+            },
+            Self::Day => Resolution {
+                step_s: 900,
+                steps: 96,
+            },
         }
     }
 }
@@ -88,7 +100,12 @@ pub struct EdgeSample {
 impl TrafficSample {
     /// Returns an edge's counters, which start at zero.
     pub fn edge(&mut self, group: GroupId, key: EdgeKey) -> &mut EdgeSample {
-        self.groups.entry(group).or_default().edges.entry(key).or_default()
+        self.groups
+            .entry(group)
+            .or_default()
+            .edges
+            .entry(key)
+            .or_default()
     }
 
     /// Adds a failure to its group's table of distinct failures.
@@ -115,7 +132,9 @@ impl Timeline {
     pub fn recorded_s(&self, first: usize, count: usize) -> u64 {
         let start_s = self.start_s + first as u64 * self.step_s;
         let end_s = start_s + count as u64 * self.step_s;
-        end_s.min(self.end_s).saturating_sub(start_s.max(self.recorded_since_s))
+        end_s
+            .min(self.end_s)
+            .saturating_sub(start_s.max(self.recorded_since_s))
     }
 }
 
@@ -132,14 +151,25 @@ pub struct TrafficHistory {
 
 impl TrafficHistory {
     /// Adds a sample that was taken at `now_s`, and drops what has expired or belongs to a deleted group.
-    pub fn record(&mut self, sample: TrafficSample, now_s: u64, group_exists: impl Fn(GroupId) -> bool) {
+    pub fn record(
+        &mut self,
+        sample: TrafficSample,
+        now_s: u64,
+        group_exists: impl Fn(GroupId) -> bool,
+    ) {
         let now_s = now_s - now_s % SAMPLE_INTERVAL_S;
         if self.sampled_at_s == 0 || now_s + MAX_CLOCK_REGRESSION_S < self.sampled_at_s {
             let since_s = now_s.saturating_sub(SAMPLE_INTERVAL_S);
-            *self = Self { recorded_since_s: since_s, sampled_at_s: since_s, ..Self::default() };
+            *self = Self {
+                recorded_since_s: since_s,
+                sampled_at_s: since_s,
+                ..Self::default()
+            };
         }
         // Nothing is known about the open sessions during a longer gap.
-        let elapsed_s = now_s.saturating_sub(self.sampled_at_s).min(SAMPLE_INTERVAL_S) as u32;
+        let elapsed_s = now_s
+            .saturating_sub(self.sampled_at_s)
+            .min(SAMPLE_INTERVAL_S) as u32;
         self.sampled_at_s = self.sampled_at_s.max(now_s);
         // A sample describes the time before it was taken.
         let time_s = self.sampled_at_s.saturating_sub(1);
@@ -148,9 +178,19 @@ impl TrafficHistory {
         if self.groups.len() < groups_before {
             self.rebuild_total();
         }
-        self.groups.values_mut().for_each(|group| group.expire(time_s));
-        for (id, group_sample) in sample.groups.into_iter().filter(|(id, _)| group_exists(*id)) {
-            let counts = self.groups.entry(id).or_default().add(group_sample, time_s, elapsed_s);
+        self.groups
+            .values_mut()
+            .for_each(|group| group.expire(time_s));
+        for (id, group_sample) in sample
+            .groups
+            .into_iter()
+            .filter(|(id, _)| group_exists(*id))
+        {
+            let counts = self
+                .groups
+                .entry(id)
+                .or_default()
+                .add(group_sample, time_s, elapsed_s);
             self.total.add(time_s, counts);
         }
     }
@@ -161,7 +201,9 @@ impl TrafficHistory {
         for range in HistoryRange::ALL {
             let timeline = self.timeline(range);
             let mut steps = vec![TrafficCounts::default(); timeline.steps];
-            self.groups.values().for_each(|group| group.total.add_to(range, &timeline, &mut steps));
+            self.groups
+                .values()
+                .for_each(|group| group.total.add_to(range, &timeline, &mut steps));
             for (index, counts) in steps.into_iter().enumerate() {
                 let time_s = timeline.start_s + index as u64 * timeline.step_s;
                 self.total.rings[range as usize].add(range.resolution(), time_s, counts);
@@ -176,7 +218,11 @@ impl TrafficHistory {
 
     /// Adds a marker for each difference between `state` and the group's previous state.
     pub fn observe_group(&mut self, group: GroupId, state: &GroupStateSample, now_ms: u64) {
-        self.groups.entry(group).or_default().markers.observe(state, now_ms);
+        self.groups
+            .entry(group)
+            .or_default()
+            .markers
+            .observe(state, now_ms);
     }
 
     pub fn group(&self, group: GroupId) -> Option<&GroupHistory> {
@@ -286,8 +332,11 @@ impl GroupHistory {
     /// Returns an agent's series, or `None` if the group has too many active agents to start one.
     fn series_for(&mut self, agent: AgentId, time_s: u64) -> Option<&mut TrafficSeries> {
         if self.agents.len() >= MAX_AGENT_SERIES && !self.agents.contains_key(&agent) {
-            let (active_at_s, idlest) =
-                self.agents.iter().map(|(id, series)| (series.active_at_s, *id)).min()?;
+            let (active_at_s, idlest) = self
+                .agents
+                .iter()
+                .map(|(id, series)| (series.active_at_s, *id))
+                .min()?;
             if active_at_s + MIN_IDLE_BEFORE_EVICTION_S > time_s {
                 return None;
             }
@@ -320,8 +369,8 @@ impl TrafficSeries {
 
     /// Frees the rings that have had no traffic within their range. Returns whether any is left.
     fn expire(&mut self, time_s: u64) -> bool {
-        let kept =
-            HistoryRange::ALL.map(|range| self.rings[range as usize].expire(range.resolution(), time_s));
+        let kept = HistoryRange::ALL
+            .map(|range| self.rings[range as usize].expire(range.resolution(), time_s));
         kept.contains(&true)
     }
 }
@@ -336,13 +385,19 @@ struct CurrentWindow {
 impl CurrentWindow {
     /// Moves the window to `time_s`. Returns whether it still holds a sample.
     fn start_sample(&mut self, time_s: u64) -> bool {
-        self.sum = CurrentCounts { sessions: 0, counts: self.ring.sum(CURRENT, time_s) };
+        self.sum = CurrentCounts {
+            sessions: 0,
+            counts: self.ring.sum(CURRENT, time_s),
+        };
         self.ring.expire(CURRENT, time_s)
     }
 
     fn add(&mut self, time_s: u64, edge: &EdgeSample) {
         self.ring.add(CURRENT, time_s, edge.counts);
-        self.sum += CurrentCounts { sessions: edge.sessions, counts: edge.counts };
+        self.sum += CurrentCounts {
+            sessions: edge.sessions,
+            counts: edge.counts,
+        };
     }
 }
 

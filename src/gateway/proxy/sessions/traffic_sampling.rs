@@ -28,7 +28,9 @@ impl SessionLog {
             }
         }
         let sample = std::mem::take(&mut self.state.lock().sample);
-        self.traffic.write().record(sample, now_s, |group| group == NO_GROUP || group_exists(group));
+        self.traffic.write().record(sample, now_s, |group| {
+            group == NO_GROUP || group_exists(group)
+        });
     }
 
     /// Returns the traffic history of all groups.
@@ -45,7 +47,9 @@ impl SessionLog {
 impl ActiveSession {
     /// Counts the rest of a session whose record has its outcome. `is_listed` says whether the record is kept.
     pub(super) fn count_ended(&mut self, sample: &mut TrafficSample, is_listed: bool) {
-        let Some(edge) = self.count_progress(sample) else { return };
+        let Some(edge) = self.count_progress(sample) else {
+            return;
+        };
         if self.record.outcome.is_failure() {
             edge.counts.traffic.failed += 1;
             sample.add_failure(self.group, self.record.to_recent_failure(is_listed));
@@ -60,7 +64,10 @@ impl ActiveSession {
             return None;
         }
         let is_open = self.meter.is_some();
-        let key = EdgeKey { agent: self.record.member, resource: self.record.resource.clone() };
+        let key = EdgeKey {
+            agent: self.record.member,
+            resource: self.record.resource.clone(),
+        };
         let edge = sample.edge(self.group, key);
         let counts = &mut edge.counts;
         counts.traffic.bytes_to_target += bytes_to_target;
@@ -81,9 +88,17 @@ impl ActiveSession {
 impl SessionRecord {
     /// Describes a failed session or a rejected connection. `is_listed` says whether the record is kept.
     pub(super) fn to_recent_failure(&self, is_listed: bool) -> RecentFailure {
-        let closed = self.closed.unwrap_or(self.opened).duration_since(UNIX_EPOCH).unwrap_or_default();
+        let closed = self
+            .closed
+            .unwrap_or(self.opened)
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         RecentFailure {
-            source: if self.outcome.is_rejection() { FailureSource::Caller } else { FailureSource::Session },
+            source: if self.outcome.is_rejection() {
+                FailureSource::Caller
+            } else {
+                FailureSource::Session
+            },
             resource: (self.group != NO_GROUP).then(|| self.resource.clone()),
             reason: self.outcome.as_str().to_owned(),
             message: self.detail.clone(),

@@ -5,7 +5,10 @@ use crate::testing::*;
 
 fn sync_fixture(store: Store) -> (StoreSync, Registry) {
     let registry = Registry::default();
-    (StoreSync::new(store, registry.clone(), PeerGateways::default()), registry)
+    (
+        StoreSync::new(store, registry.clone(), PeerGateways::default()),
+        registry,
+    )
 }
 
 #[tokio::test]
@@ -20,7 +23,12 @@ async fn changes_by_peer_gateway_are_applied() {
     store.groups().delete(test_group_id(), 1).await.unwrap();
     sync.sync_once().await.unwrap();
     member.agent_end.closed().await;
-    assert!(!registry.directory().stored_group_ids().contains(&test_group_id()));
+    assert!(
+        !registry
+            .directory()
+            .stored_group_ids()
+            .contains(&test_group_id())
+    );
 }
 
 #[tokio::test]
@@ -44,5 +52,10 @@ async fn stale_read_does_not_bring_back_a_deleted_group() {
     let stale = store.groups().list().await.unwrap();
     registry.remove_group(test_group_id(), CloseReason::Revoked);
     sync.apply_groups(BTreeSet::from([test_group_id()]), &stale);
-    assert!(!registry.directory().stored_group_ids().contains(&test_group_id()));
+    assert!(
+        !registry
+            .directory()
+            .stored_group_ids()
+            .contains(&test_group_id())
+    );
 }

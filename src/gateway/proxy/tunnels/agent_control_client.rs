@@ -73,17 +73,29 @@ enum ControlError {
 
 /// Runs the agent's control session on `tunnel`, and restarts it when it ends. Waits while another of the
 /// agent's tunnels carries the control session. The caller drops this future when the tunnel closes.
-pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunnel: Arc<AgentTunnel>) {
+pub(crate) async fn run_control_sessions(
+    registry: Registry,
+    store: Store,
+    tunnel: Arc<AgentTunnel>,
+) {
     let group = registry.get_or_create_group(tunnel.group);
     loop {
-        let Some(control_lock) = group.control_session_lock(tunnel.agent) else { return };
+        let Some(control_lock) = group.control_session_lock(tunnel.agent) else {
+            return;
+        };
         // The semaphore is never closed.
-        let Ok(_permit) = control_lock.acquire().await else { return };
+        let Ok(_permit) = control_lock.acquire().await else {
+            return;
+        };
         let result = watch_group(&registry, &store, &tunnel).await;
         group.clear_control_client(&tunnel);
         match result {
             Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
-            Err(error @ (ControlError::Snapshot(_) | ControlError::Decode(_) | ControlError::Quota(_))) => {
+            Err(
+                error @ (ControlError::Snapshot(_)
+                | ControlError::Decode(_)
+                | ControlError::Quota(_)),
+            ) => {
                 match &error {
                     ControlError::Quota(exceeded) => count_exceeded_quota(exceeded.quota),
                     _ => count_rejected_request("invalid_snapshot"),
@@ -106,14 +118,22 @@ pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunne
     }
 }
 
-async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -> Result<(), ControlError> {
+async fn watch_group(
+    registry: &Registry,
+    store: &Store,
+    tunnel: &AgentTunnel,
+) -> Result<(), ControlError> {
     let channel = connect(tunnel).await?;
     let start = async {
         let mut reader = SnapshotReader::start(channel.clone(), registry, tunnel.group).await?;
         Ok::<_, ControlError>(reader.read_latest().await?.map(|first| (first, reader)))
     };
-    let started = timeout(FIRST_SNAPSHOT_TIMEOUT, start).await.map_err(|_| ControlError::Timeout)??;
-    let Some((first, reader)) = started else { return Ok(()) };
+    let started = timeout(FIRST_SNAPSHOT_TIMEOUT, start)
+        .await
+        .map_err(|_| ControlError::Timeout)??;
+    let Some((first, reader)) = started else {
+        return Ok(());
+    };
     let client = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let group = registry.get_or_create_group(tunnel.group);
     group.set_control_client(tunnel, client.clone());
@@ -167,12 +187,23 @@ async fn send_trust_updates(
         update.revocation_proofs.clone_from(&proofs);
         update.expected_agents = registry.health().expected_agents(tunnel.group);
         update.gateway_urls = registry.advertised_urls();
-        update.signed_voters = inputs.signed_voters.as_ref().map(ToString::to_string).unwrap_or_default();
-        let grant = inputs.grant.as_ref().filter(|grant| grant.seed == tunnel.agent);
+        update.signed_voters = inputs
+            .signed_voters
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let grant = inputs
+            .grant
+            .as_ref()
+            .filter(|grant| grant.seed == tunnel.agent);
         update.grant = grant.map(ToString::to_string).unwrap_or_default();
         // The index changes with every log entry. An agent needs it only to check its log when it connects.
         let is_same = |last: &v1::UpdateTrustRequest| {
-            *last == v1::UpdateTrustRequest { committed_index: last.committed_index, ..update.clone() }
+            *last
+                == v1::UpdateTrustRequest {
+                    committed_index: last.committed_index,
+                    ..update.clone()
+                }
         };
         if !last_sent.as_ref().is_some_and(is_same) {
             match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
@@ -199,7 +230,10 @@ async fn send_trust_updates(
     }
 }
 
-async fn log_update_failure_and_wait(tunnel: &AgentTunnel, error: &(dyn Error + Send + Sync + 'static)) {
+async fn log_update_failure_and_wait(
+    tunnel: &AgentTunnel,
+    error: &(dyn Error + Send + Sync + 'static),
+) {
     // An agent with an unwritable disk applies each update, but rejects it until it can be saved.
     warren_net::sampled!(warn, agent = %tunnel.agent, error = error as &dyn Error, "failed to send trust update to agent, retrying");
     sleep(RETRY_INTERVAL).await;
@@ -211,7 +245,8 @@ async fn connect(tunnel: &AgentTunnel) -> Result<Channel, ControlError> {
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {
         let session = session.lock().take();
-        let closed = || io::Error::new(io::ErrorKind::NotConnected, "the control session is closed");
+        let closed =
+            || io::Error::new(io::ErrorKind::NotConnected, "the control session is closed");
         std::future::ready(session.map(TokioIo::new).ok_or_else(closed))
     });
     let endpoint = Endpoint::from_static("http://control.warren.internal");

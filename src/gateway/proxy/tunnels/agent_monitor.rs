@@ -105,11 +105,17 @@ fn is_peer_address(address: &str) -> bool {
 }
 
 fn is_swept_and_expired(agent: &AgentRecord, now_s: u64) -> bool {
-    agent.is_swept() && now_s > agent.not_after_s.max(agent.revoked_s().unwrap_or(now_s)) + SWEPT_RETENTION_S
+    agent.is_swept()
+        && now_s > agent.not_after_s.max(agent.revoked_s().unwrap_or(now_s)) + SWEPT_RETENTION_S
 }
 
 impl AgentMonitor {
-    pub fn new(registry: Registry, store: Store, gateway: GatewayId, ephemeral_timeout: Duration) -> Self {
+    pub fn new(
+        registry: Registry,
+        store: Store,
+        gateway: GatewayId,
+        ephemeral_timeout: Duration,
+    ) -> Self {
         Self {
             tracker: IdentityTracker::new(registry.clone(), store.clone()),
             registry,
@@ -141,7 +147,10 @@ impl AgentMonitor {
             }
             self.expire_rollback_condition();
             if let Err(error) = Box::pin(self.tick()).await {
-                debug!(error = &error as &dyn Error, "failed to compare the connected agents with the store");
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to compare the connected agents with the store"
+                );
                 // Agents may be unable to connect while the store fails, so that time does not count.
                 self.presence.clear();
             }
@@ -150,7 +159,12 @@ impl AgentMonitor {
 
     async fn tick(&mut self) -> Result<()> {
         // List the tunnels first, so that the store has a record of each agent unless it has lost one.
-        let local: LocalAgents = self.registry.tunnels().into_iter().map(|it| (it.agent, it)).collect();
+        let local: LocalAgents = self
+            .registry
+            .tunnels()
+            .into_iter()
+            .map(|it| (it.agent, it))
+            .collect();
         let counter = self.store.changes().counter_without_group_states().await?;
         let has_unknown = local.values().any(|tunnel| self.admitted(tunnel).is_none());
         let is_due = take_if_due(&mut self.reloaded_at, RELOAD_INTERVAL);
@@ -175,7 +189,11 @@ impl AgentMonitor {
         let agents = self.store.agents().list().await?;
         let due = agents.iter().filter(|agent| {
             is_swept_and_expired(agent, now_s())
-                && !self.registry.routing_table(agent.group).members.contains_key(&agent.id)
+                && !self
+                    .registry
+                    .routing_table(agent.group)
+                    .members
+                    .contains_key(&agent.id)
         });
         let due: Vec<AgentId> = due.map(|agent| agent.id).take(MAX_PURGES).collect();
         for id in due {
@@ -185,29 +203,48 @@ impl AgentMonitor {
     }
 
     fn admitted(&self, tunnel: &AgentTunnel) -> Option<&AgentRecord> {
-        self.groups.get(&tunnel.group)?.get(&tunnel.agent).filter(|agent| agent.is_admitted())
+        self.groups
+            .get(&tunnel.group)?
+            .get(&tunnel.agent)
+            .filter(|agent| agent.is_admitted())
     }
 
     async fn reload(&mut self) -> Result<()> {
         let agents = self.store.agents().list().await?;
         self.groups.clear();
         for agent in agents.iter().filter(|agent| !agent.is_revoked()) {
-            self.groups.entry(agent.group).or_default().insert(agent.id, agent.clone());
+            self.groups
+                .entry(agent.group)
+                .or_default()
+                .insert(agent.id, agent.clone());
             if let Some(restored_s) = agent.history.restored_s {
                 let detail = format!("detected at {}", format_timestamp(restored_s));
-                let detail = (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
+                let detail =
+                    (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
                 let subject = ConditionSubject::Agent(agent.id);
-                self.registry.health().set_condition(agent.group, &subject, ConditionKind::Restored, detail);
+                self.registry.health().set_condition(
+                    agent.group,
+                    &subject,
+                    ConditionKind::Restored,
+                    detail,
+                );
             }
         }
         // The store was restored while this gateway was running.
         for agent in agents.iter() {
             if !agent.is_revoked()
                 && self.registry.is_revoked(agent.id)
-                && self.store.agents().revoke_automatically(agent.id, false, now_s()).await?
+                && self
+                    .store
+                    .agents()
+                    .revoke_automatically(agent.id, false, now_s())
+                    .await?
             {
-                let detail = "revoked the agent again, because the store had forgotten its revocation";
-                self.tracker.report(IdentityEvent::RevocationRelearned, agent, detail).await;
+                let detail =
+                    "revoked the agent again, because the store had forgotten its revocation";
+                self.tracker
+                    .report(IdentityEvent::RevocationRelearned, agent, detail)
+                    .await;
             }
         }
         Ok(())
@@ -221,7 +258,11 @@ impl AgentMonitor {
                 if self.store.agents().get(tunnel.agent).await?.is_none() {
                     // The agent receives the reason when it reconnects, and then authenticates again.
                     info!(agent = %tunnel.agent, "closing the tunnels of an agent that is not in the store");
-                    self.registry.disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Recycled);
+                    self.registry.disconnect_agent(
+                        tunnel.group,
+                        tunnel.agent,
+                        CloseReason::Recycled,
+                    );
                 }
                 continue;
             };
@@ -235,13 +276,18 @@ impl AgentMonitor {
 
     /// Saves when agents were last seen, and tells the other gateways which ones are connected here.
     async fn publish_presence(&mut self, local: &LocalAgents, republish: bool) -> Result<()> {
-        let connected: BTreeMap<AgentId, u64> =
-            local.iter().map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID)).collect();
+        let connected: BTreeMap<AgentId, u64> = local
+            .iter()
+            .map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID))
+            .collect();
         if self.store.is_shared() && (republish || connected != self.published) {
-            self.store.agents().publish_connected(self.gateway, &connected).await?;
+            self.store
+                .agents()
+                .publish_connected(self.gateway, &connected)
+                .await?;
         }
-        let [current, previous] =
-            [&connected, &self.published].map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
+        let [current, previous] = [&connected, &self.published]
+            .map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
         match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
             true => self.seen.extend(current.union(&previous)),
             false => self.seen.extend(current.symmetric_difference(&previous)),
@@ -251,8 +297,14 @@ impl AgentMonitor {
         for id in arrivals.filter(|id| !current.contains(id) && !previous.contains(id)) {
             self.seen.insert(id);
             if self.presence.get(&id).is_none_or(|known| !known.is_online) {
-                self.presence
-                    .insert(id, AgentPresence { is_online: false, since: Instant::now(), is_exact: true });
+                self.presence.insert(
+                    id,
+                    AgentPresence {
+                        is_online: false,
+                        since: Instant::now(),
+                        is_exact: true,
+                    },
+                );
             }
         }
         let seen: Vec<AgentId> = self.seen.iter().copied().collect();
@@ -265,12 +317,22 @@ impl AgentMonitor {
     /// Relearns the peer addresses of the agents that a restored store had forgotten. They send them only rarely.
     async fn relearn_peer_addresses(&mut self) -> Result<()> {
         let agents = self.groups.values_mut().flat_map(BTreeMap::values_mut);
-        for agent in agents.filter(|agent| agent.history.is_adopted && agent.peer_address.is_empty()) {
-            let Some(observed) = self.registry.group(agent.group) else { continue };
-            let report = observed.members.get(&agent.id).and_then(|member| member.snapshot.as_deref());
+        for agent in
+            agents.filter(|agent| agent.history.is_adopted && agent.peer_address.is_empty())
+        {
+            let Some(observed) = self.registry.group(agent.group) else {
+                continue;
+            };
+            let report = observed
+                .members
+                .get(&agent.id)
+                .and_then(|member| member.snapshot.as_deref());
             let own = report.and_then(|report| report.members.get(&agent.id));
             if let Some(own) = own.filter(|own| is_peer_address(&own.peer_address)) {
-                self.store.agents().set_peer_address(agent.id, &own.peer_address).await?;
+                self.store
+                    .agents()
+                    .set_peer_address(agent.id, &own.peer_address)
+                    .await?;
                 agent.peer_address.clone_from(&own.peer_address);
             }
         }
@@ -283,7 +345,11 @@ impl AgentMonitor {
         let mut gone = Vec::new();
         for (group, agents) in &self.groups {
             let is_offline = |agent: &&AgentRecord| {
-                agent.ephemeral && self.presence.get(&agent.id).is_some_and(|presence| !presence.is_online)
+                agent.ephemeral
+                    && self
+                        .presence
+                        .get(&agent.id)
+                        .is_some_and(|presence| !presence.is_online)
             };
             let candidates: Vec<_> = agents.values().filter(is_offline).collect();
             if !candidates.is_empty() {
@@ -291,23 +357,34 @@ impl AgentMonitor {
             }
         }
         for (agent, reason) in gone {
-            let is_first = self.store.agents().revoke_automatically(agent.id, true, now_s()).await?;
-            self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
+            let is_first = self
+                .store
+                .agents()
+                .revoke_automatically(agent.id, true, now_s())
+                .await?;
+            self.registry
+                .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
             if is_first {
                 let detail = format!("removed an ephemeral agent that {reason}");
-                self.tracker.report(IdentityEvent::Swept, agent, &detail).await;
+                self.tracker
+                    .report(IdentityEvent::Swept, agent, &detail)
+                    .await;
             }
         }
         Ok(())
     }
 
     async fn update_presence(&mut self, local: &LocalAgents) -> Result<()> {
-        let groups = self.groups.values().filter(|agents| agents.values().any(|agent| agent.ephemeral));
+        let groups = self
+            .groups
+            .values()
+            .filter(|agents| agents.values().any(|agent| agent.ephemeral));
         let mut agents: Vec<&AgentRecord> = Vec::new();
         for group in groups {
             agents.extend(group.values().filter(|agent| agent.is_admitted()));
         }
-        let remote = match self.store.is_shared() && agents.iter().any(|agent| !local.contains_key(&agent.id))
+        let remote = match self.store.is_shared()
+            && agents.iter().any(|agent| !local.contains_key(&agent.id))
         {
             true => self.store.agents().connected_to_any_gateway().await?,
             false => BTreeSet::new(),
@@ -316,10 +393,18 @@ impl AgentMonitor {
         let presence = agents.iter().map(|agent| {
             let is_online = local.contains_key(&agent.id)
                 || remote.contains(&agent.id)
-                || self.registry.drills().drill_disconnect_remaining(agent.group, agent.id).is_some();
+                || self
+                    .registry
+                    .drills()
+                    .drill_disconnect_remaining(agent.group, agent.id)
+                    .is_some();
             let presence = match self.presence.get(&agent.id) {
                 Some(known) if known.is_online == is_online => *known,
-                known => AgentPresence { is_online, since, is_exact: known.is_some() },
+                known => AgentPresence {
+                    is_online,
+                    since,
+                    is_exact: known.is_some(),
+                },
             };
             (agent.id, presence)
         });
@@ -334,12 +419,18 @@ impl AgentMonitor {
         candidates: &[&'a AgentRecord],
         local: &LocalAgents,
     ) -> Vec<(&'a AgentRecord, sweep_policy::SweepReason)> {
-        let Some(observed) = self.registry.group(group) else { return Vec::new() };
-        let connected = agents.values().filter(|agent| local.contains_key(&agent.id));
+        let Some(observed) = self.registry.group(group) else {
+            return Vec::new();
+        };
+        let connected = agents
+            .values()
+            .filter(|agent| local.contains_key(&agent.id));
         let online: Vec<_> = connected
             .filter_map(|agent| {
-                let is_member =
-                    observed.view.as_ref().is_some_and(|view| view.members.contains_key(&agent.id));
+                let is_member = observed
+                    .view
+                    .as_ref()
+                    .is_some_and(|view| view.members.contains_key(&agent.id));
                 Some(OnlineAgent {
                     agent,
                     is_member,
@@ -353,27 +444,43 @@ impl AgentMonitor {
             // An outsider must neither hasten nor prevent a removal.
             let trusted = online.iter().filter(|other| other.is_trusted_about(agent));
             let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
-            let reports: Vec<_> = members.filter_map(|member| member.snapshot.as_deref()).collect();
+            let reports: Vec<_> = members
+                .filter_map(|member| member.snapshot.as_deref())
+                .collect();
             let offline = OfflineAgent {
                 agent,
                 offline_for: presence.since.elapsed(),
                 was_seen_leaving: presence.is_exact,
-                has_exited: observed.members.get(&id).is_some_and(|member| member.stopped)
-                    || reports.iter().any(|report| report.exited_peers.contains(&id)),
+                has_exited: observed
+                    .members
+                    .get(&id)
+                    .is_some_and(|member| member.stopped)
+                    || reports
+                        .iter()
+                        .any(|report| report.exited_peers.contains(&id)),
                 is_reachable: reports
                     .iter()
                     .flat_map(|it| &it.reachable_peers)
                     .any(|peers| peers.contains(&id)),
             };
-            Some((agent, sweep_reason(&offline, &online, self.ephemeral_timeout)?))
+            Some((
+                agent,
+                sweep_reason(&offline, &online, self.ephemeral_timeout)?,
+            ))
         });
         gone.collect()
     }
 
     fn expire_rollback_condition(&mut self) {
         let conditions = self.registry.health().gateway_conditions();
-        if conditions.current().contains(ConditionKind::StoreRolledBack)
-            && self.rolled_back_at.get_or_insert_with(Instant::now).elapsed() >= ROLLBACK_CONDITION
+        if conditions
+            .current()
+            .contains(ConditionKind::StoreRolledBack)
+            && self
+                .rolled_back_at
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                >= ROLLBACK_CONDITION
         {
             conditions.clear(ConditionKind::StoreRolledBack);
             self.rolled_back_at = None;
@@ -400,12 +507,20 @@ mod tests {
         let mut monitor = AgentMonitor::new(registry.clone(), store.clone(), gateway, TICK);
         let _agent = connect_agent(&registry, 1, echo_handler).await;
         store.close().await;
-        assert!(monitor.publish_presence(&LocalAgents::new(), false).await.is_err());
+        assert!(
+            monitor
+                .publish_presence(&LocalAgents::new(), false)
+                .await
+                .is_err()
+        );
         assert_eq!(monitor.seen, BTreeSet::from([test_agent_id(1)]));
 
         let recovered = tempfile::tempdir().unwrap();
         monitor.store = open_test_store(&recovered).await;
-        monitor.publish_presence(&LocalAgents::new(), false).await.unwrap();
+        monitor
+            .publish_presence(&LocalAgents::new(), false)
+            .await
+            .unwrap();
         assert!(monitor.seen.is_empty());
     }
 
@@ -416,16 +531,29 @@ mod tests {
         let store = open_test_store(&dir).await;
         let gateway = GatewayId::from_random(1);
         let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
-        let agent = AgentRecord { ephemeral: true, ..test_agent_record(test_agent_id(1)) };
-        monitor.groups.entry(agent.group).or_default().insert(agent.id, agent);
+        let agent = AgentRecord {
+            ephemeral: true,
+            ..test_agent_record(test_agent_id(1))
+        };
+        monitor
+            .groups
+            .entry(agent.group)
+            .or_default()
+            .insert(agent.id, agent);
         monitor.update_presence(&LocalAgents::new()).await.unwrap();
         let before = monitor.presence[&test_agent_id(1)];
 
         let _agent = connect_agent(&registry, 1, echo_handler).await;
-        monitor.publish_presence(&LocalAgents::new(), false).await.unwrap();
+        monitor
+            .publish_presence(&LocalAgents::new(), false)
+            .await
+            .unwrap();
         monitor.update_presence(&LocalAgents::new()).await.unwrap();
         let after = monitor.presence[&test_agent_id(1)];
-        assert_eq!((before.is_exact, after.is_exact, after.is_online), (false, true, false));
+        assert_eq!(
+            (before.is_exact, after.is_exact, after.is_online),
+            (false, true, false)
+        );
         assert!(after.since > before.since);
     }
 
@@ -436,13 +564,22 @@ mod tests {
             not_after_s: 9,
             ..test_agent_record(test_agent_id(1))
         };
-        assert!(!is_swept_and_expired(&agent, u64::MAX), "an admin revoked it");
+        assert!(
+            !is_swept_and_expired(&agent, u64::MAX),
+            "an admin revoked it"
+        );
         agent.state = AgentState::Swept { at_s: 5 };
-        assert_eq!([9, 10].map(|at_s| is_swept_and_expired(&agent, at_s + SWEPT_RETENTION_S)), [false, true]);
+        assert_eq!(
+            [9, 10].map(|at_s| is_swept_and_expired(&agent, at_s + SWEPT_RETENTION_S)),
+            [false, true]
+        );
     }
 
     #[test]
     fn only_a_valid_peer_address_is_relearned() {
-        assert_eq!(["a:7400", "[::1]:7400", "", "a\0:7400"].map(is_peer_address), [true, true, false, false]);
+        assert_eq!(
+            ["a:7400", "[::1]:7400", "", "a\0:7400"].map(is_peer_address),
+            [true, true, false, false]
+        );
     }
 }

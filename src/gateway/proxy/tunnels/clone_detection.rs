@@ -93,7 +93,10 @@ impl IdentityEvent {
     const fn shows_store_rollback(self) -> bool {
         matches!(
             self,
-            Self::CertificateAdopted | Self::AgentAdopted | Self::GroupAdopted | Self::RevocationRelearned
+            Self::CertificateAdopted
+                | Self::AgentAdopted
+                | Self::GroupAdopted
+                | Self::RevocationRelearned
         )
     }
 }
@@ -124,11 +127,17 @@ impl IdentityTracker {
         };
         let serial = certificate.map(|certificate| certificate.serial.clone());
         let is_holder_online = self.is_holder_online(agent, instance.as_ref()).await;
-        let presented =
-            PresentedIdentity { instance, serial, incumbent, is_holder_online, is_established: false };
+        let presented = PresentedIdentity {
+            instance,
+            serial,
+            incumbent,
+            is_holder_online,
+            is_established: false,
+        };
         let decision = classify_identity(agent, &presented, now_s());
         if decision.access == IdentityAccess::Holder && incumbent.is_some() {
-            self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
+            self.registry
+                .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
         }
         let unrecorded =
             certificate.filter(|it| serial_sequence(&it.serial) > serial_sequence(&agent.serial));
@@ -155,18 +164,30 @@ impl IdentityTracker {
     /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at another
     /// gateway is a clone. Disconnects a known copy if the holder is at another gateway.
     pub(crate) async fn check_established(&self, tunnel: &AgentTunnel) -> Result<()> {
-        let Some(agent) = self.store.agents().get(tunnel.agent).await? else { return Ok(()) };
+        let Some(agent) = self.store.agents().get(tunnel.agent).await? else {
+            return Ok(());
+        };
         let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
         // The echo comes second, so that an answer shows that both processes ran at the same time.
-        if agent.history.boot_id == boot_id || check_echo(&tunnel.handle, LIVENESS_TIMEOUT).await.is_err() {
+        if agent.history.boot_id == boot_id
+            || check_echo(&tunnel.handle, LIVENESS_TIMEOUT).await.is_err()
+        {
             return Ok(());
         }
-        let instance = Some(AgentInstance { boot_id, ancestors: Vec::new() });
+        let instance = Some(AgentInstance {
+            boot_id,
+            ancestors: Vec::new(),
+        });
         let is_holder_online = self.is_holder_online(&agent, instance.as_ref()).await;
-        let presented =
-            PresentedIdentity { instance, is_holder_online, is_established: true, ..Default::default() };
+        let presented = PresentedIdentity {
+            instance,
+            is_holder_online,
+            is_established: true,
+            ..Default::default()
+        };
         if classify_identity(&agent, &presented, now_s()).access == IdentityAccess::Refused {
-            self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
+            self.registry
+                .disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
         }
         self.try_save(&agent, &presented).await.map(drop)
     }
@@ -178,7 +199,10 @@ impl IdentityTracker {
         warn!(agent = %agent.id, group = %agent.group, name = %agent.name, event = label, "{detail}");
         if event.shows_store_rollback() {
             let detail = format!("agent {}: {detail}", agent.id);
-            self.registry.health().gateway_conditions().raise(ConditionKind::StoreRolledBack, &detail);
+            self.registry
+                .health()
+                .gateway_conditions()
+                .raise(ConditionKind::StoreRolledBack, &detail);
         }
         let subject = format!("{} {}", agent.id, agent.name);
         audit_writer::write(&self.store, "gateway", action, &subject, detail).await;
@@ -186,7 +210,11 @@ impl IdentityTracker {
 
     /// Returns whether the holder of a cloned identity, if it is not `instance`, has a tunnel to any gateway of
     /// a shared store. Returns `false` if the store does not answer in time.
-    async fn is_holder_online(&self, agent: &AgentRecord, instance: Option<&AgentInstance>) -> bool {
+    async fn is_holder_online(
+        &self,
+        agent: &AgentRecord,
+        instance: Option<&AgentInstance>,
+    ) -> bool {
         let holder = agent.history.boot_id;
         if agent.cloned_s.is_none()
             || !self.store.is_shared()
@@ -202,8 +230,12 @@ impl IdentityTracker {
     async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
         let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
         tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
-        let echoes =
-            join_all(tunnels.iter().map(|tunnel| check_echo(&tunnel.handle, LIVENESS_TIMEOUT))).await;
+        let echoes = join_all(
+            tunnels
+                .iter()
+                .map(|tunnel| check_echo(&tunnel.handle, LIVENESS_TIMEOUT)),
+        )
+        .await;
         let answered = echoes.iter().position(|echo| echo.is_ok())?;
         Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)
     }
@@ -216,13 +248,19 @@ impl IdentityTracker {
     ) -> Result<()> {
         let agents = self.store.agents();
         if let Some(certificate) = unrecorded {
-            let expires = certificate.validity.not_after.duration_since(std::time::UNIX_EPOCH);
+            let expires = certificate
+                .validity
+                .not_after
+                .duration_since(std::time::UNIX_EPOCH);
             let expires_s = expires.unwrap_or_default().as_secs();
-            if agents.adopt_certificate(agent, &certificate.serial, expires_s).await?
+            if agents
+                .adopt_certificate(agent, &certificate.serial, expires_s)
+                .await?
                 && !is_unrecorded_serial(&certificate.serial)
             {
                 let detail = "adopted a valid certificate that is newer than the store's record";
-                self.report(IdentityEvent::CertificateAdopted, agent, detail).await;
+                self.report(IdentityEvent::CertificateAdopted, agent, detail)
+                    .await;
             }
         }
         let mut agent = agent.clone();
@@ -230,7 +268,9 @@ impl IdentityTracker {
             if self.try_save(&agent, presented).await? {
                 break;
             }
-            let Some(latest) = agents.get(agent.id).await? else { break };
+            let Some(latest) = agents.get(agent.id).await? else {
+                break;
+            };
             agent = latest;
         }
         Ok(())
@@ -239,11 +279,19 @@ impl IdentityTracker {
     /// Saves and reports the decision on a request. Returns `false` if `agent` is out of date.
     async fn try_save(&self, agent: &AgentRecord, presented: &PresentedIdentity) -> Result<bool> {
         let decision = classify_identity(agent, presented, now_s());
-        if decision.record != *agent && !self.store.agents().swap_identity(agent, &decision.record).await? {
+        if decision.record != *agent
+            && !self
+                .store
+                .agents()
+                .swap_identity(agent, &decision.record)
+                .await?
+        {
             return Ok(false);
         }
         let (event, detail) = match decision.anomaly {
-            Some(IdentityAnomaly::Cloned) => (IdentityEvent::Cloned, cloned_identity_message(agent.id)),
+            Some(IdentityAnomaly::Cloned) => {
+                (IdentityEvent::Cloned, cloned_identity_message(agent.id))
+            }
             Some(IdentityAnomaly::Restored) => {
                 let detail = "agent started from an older copy of its data directory; this is expected \
                               after a restore from a backup, or a restart on a full disk";

@@ -34,16 +34,29 @@ pub(crate) async fn upgrade_and_handshake(
 ) -> Result<NegotiatedTunnel<TlsStream>, TunnelSetupError> {
     let upgraded = timeout(UPGRADE_TIMEOUT, upgrading.into_stream::<TlsStream>()).await;
     let upgraded = upgraded.map_err(|_| TunnelSetupError::Timeout)??;
-    let negotiated = bundles.handshake(upgraded.stream, upgraded.read_buf, hello).await;
-    Ok(negotiated.map_err(TunnelSetupError::Handshake)?.with_socket_features())
+    let negotiated = bundles
+        .handshake(upgraded.stream, upgraded.read_buf, hello)
+        .await;
+    Ok(negotiated
+        .map_err(TunnelSetupError::Handshake)?
+        .with_socket_features())
 }
 
 /// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get `deadline` to
 /// finish. Returns how many had to be reset.
-pub(crate) async fn drain_tunnels(bundles: &Bundles, tunnels: &[TunnelHandle], deadline: Duration) -> usize {
+pub(crate) async fn drain_tunnels(
+    bundles: &Bundles,
+    tunnels: &[TunnelHandle],
+    deadline: Duration,
+) -> usize {
     let until = Instant::now() + deadline;
-    let drains = tunnels.iter().map(|tunnel| tunnel.drain(deadline, SHUTDOWN_DETAIL));
-    let reset: usize = futures_util::future::join_all(drains).await.into_iter().sum();
+    let drains = tunnels
+        .iter()
+        .map(|tunnel| tunnel.drain(deadline, SHUTDOWN_DETAIL));
+    let reset: usize = futures_util::future::join_all(drains)
+        .await
+        .into_iter()
+        .sum();
     reset + bundles.drain(until).await
 }
 

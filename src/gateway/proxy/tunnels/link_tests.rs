@@ -31,7 +31,9 @@ const COOLDOWN: Duration = Duration::from_secs(30);
 pub(super) fn echo_padding(headers: &HeaderMap) -> Option<Response<Body>> {
     let padding = headers.get(PADDING_HEADER)?;
     let mut response = text_response(StatusCode::BAD_REQUEST, PADDING_REASON, "padding received");
-    response.headers_mut().insert(PADDING_HEADER, padding.clone());
+    response
+        .headers_mut()
+        .insert(PADDING_HEADER, padding.clone());
     Some(response)
 }
 
@@ -44,7 +46,10 @@ pub(super) struct ThroughputTests {
 
 impl ThroughputTests {
     pub(super) fn new(use_bbr: bool) -> Self {
-        Self { limiter: KeyedLimiter::fair_share(MAX_TESTS, 1), use_bbr }
+        Self {
+            limiter: KeyedLimiter::fair_share(MAX_TESTS, 1),
+            use_bbr,
+        }
     }
 
     /// Responds with 101, and runs the test in the background.
@@ -53,7 +58,9 @@ impl ThroughputTests {
         request: &mut Request<B>,
         identity: &PeerIdentity,
     ) -> Result<Response<Body>, AgentTunnelRejection> {
-        let permit = self.limiter.try_acquire_up_to(identity.group, MAX_TESTS_PER_GROUP);
+        let permit = self
+            .limiter
+            .try_acquire_up_to(identity.group, MAX_TESTS_PER_GROUP);
         let permit = permit.map_err(|_| AgentTunnelRejection::ThroughputTestLimit)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let agent = identity.agent;
@@ -71,7 +78,10 @@ impl ThroughputTests {
 }
 
 async fn run_test(upgrading: PendingUpgrade, use_bbr: bool) -> std::io::Result<()> {
-    let upgraded = upgrading.into_stream::<TlsStream>().await.map_err(std::io::Error::other)?;
+    let upgraded = upgrading
+        .into_stream::<TlsStream>()
+        .await
+        .map_err(std::io::Error::other)?;
     configure_socket(upgraded.stream.socket())?;
     if use_bbr {
         // Like a tunnel, the test otherwise uses the system's default.

@@ -46,10 +46,18 @@ async fn tunnel_failing_echo_checks_is_closed() {
     let served = tunnels.clone();
     tokio::spawn(async move { served.run_tunnel(near, identity(test_agent_id(1))).await });
     let registry = &tunnels.inner.registry;
-    wait_until("it is verified", || registry.group(test_group_id()).is_some()).await;
+    wait_until("it is verified", || {
+        registry.group(test_group_id()).is_some()
+    })
+    .await;
     // Two echo checks time out, after two seconds each.
-    let closed = timeout(Duration::from_secs(30), far.closed()).await.unwrap();
-    assert_eq!((closed.reason, closed.detail.as_str()), (CloseReason::ConnectionLost, "echo check failed"));
+    let closed = timeout(Duration::from_secs(30), far.closed())
+        .await
+        .unwrap();
+    assert_eq!(
+        (closed.reason, closed.detail.as_str()),
+        (CloseReason::ConnectionLost, "echo check failed")
+    );
     wait_until("it is forgotten", || registry.tunnels().is_empty()).await;
 }
 
@@ -66,7 +74,10 @@ async fn tunnel_failing_first_echo_is_not_registered() {
     });
     tunnels.run_tunnel(near, identity(test_agent_id(1))).await;
     assert_eq!(
-        timeout(Duration::from_secs(30), far.closed()).await.unwrap().reason,
+        timeout(Duration::from_secs(30), far.closed())
+            .await
+            .unwrap()
+            .reason,
         CloseReason::ConnectionLost
     );
     assert!(tunnels.inner.registry.group(test_group_id()).is_none());
@@ -77,8 +88,13 @@ async fn rejected_tunnel_requests_carry_status_and_reason() {
     let dir = tempfile::tempdir().unwrap();
     let tunnels = new_tunnels(&dir).await;
     let request_tunnel = async |identity: Result<&PeerIdentity, IdentityError>| {
-        let response = tunnels.handle_upgrade(&mut Request::new(()), identity).await;
-        let reason = response.headers()["warren-reason"].to_str().unwrap().to_owned();
+        let response = tunnels
+            .handle_upgrade(&mut Request::new(()), identity)
+            .await;
+        let reason = response.headers()["warren-reason"]
+            .to_str()
+            .unwrap()
+            .to_owned();
         (response.status().as_u16(), reason)
     };
     let expired = PeerIdentity {
@@ -88,13 +104,32 @@ async fn rejected_tunnel_requests_carry_status_and_reason() {
         },
         ..identity(test_agent_id(1))
     };
-    assert_eq!(request_tunnel(Err(IdentityError::NoCertificate)).await, (401, "no_certificate".into()));
-    assert_eq!(request_tunnel(Ok(&expired)).await, (403, "cert_expired".into()));
-    assert_eq!(request_tunnel(Ok(&identity(test_agent_id(1)))).await, (403, "unknown_agent".into()));
-    tunnels.inner.registry.disconnect_agent(test_group_id(), test_agent_id(1), CloseReason::Revoked);
-    assert_eq!(request_tunnel(Ok(&identity(test_agent_id(1)))).await, (403, "revoked".into()));
+    assert_eq!(
+        request_tunnel(Err(IdentityError::NoCertificate)).await,
+        (401, "no_certificate".into())
+    );
+    assert_eq!(
+        request_tunnel(Ok(&expired)).await,
+        (403, "cert_expired".into())
+    );
+    assert_eq!(
+        request_tunnel(Ok(&identity(test_agent_id(1)))).await,
+        (403, "unknown_agent".into())
+    );
+    tunnels.inner.registry.disconnect_agent(
+        test_group_id(),
+        test_agent_id(1),
+        CloseReason::Revoked,
+    );
+    assert_eq!(
+        request_tunnel(Ok(&identity(test_agent_id(1)))).await,
+        (403, "revoked".into())
+    );
     tunnels.inner.draining.cancel();
-    assert_eq!(request_tunnel(Ok(&identity(test_agent_id(2)))).await, (503, "stopping".into()));
+    assert_eq!(
+        request_tunnel(Ok(&identity(test_agent_id(2)))).await,
+        (503, "stopping".into())
+    );
 }
 
 #[tokio::test]
@@ -103,13 +138,24 @@ async fn one_group_cannot_take_all_tunnels() {
     let tunnels = new_tunnels(&dir).await;
     enroll_agents(&tunnels.inner.store, &[test_agent_id(1)]).await;
     let reason = async || {
-        let response = tunnels.handle_upgrade(&mut Request::new(()), Ok(&identity(test_agent_id(1)))).await;
-        response.headers()["warren-reason"].to_str().unwrap().to_owned()
+        let response = tunnels
+            .handle_upgrade(&mut Request::new(()), Ok(&identity(test_agent_id(1))))
+            .await;
+        response.headers()["warren-reason"]
+            .to_str()
+            .unwrap()
+            .to_owned()
     };
     let limiter = &tunnels.inner.limiter;
-    assert_eq!(reason().await, "invalid_upgrade", "below the limit, the request fails only at the upgrade");
+    assert_eq!(
+        reason().await,
+        "invalid_upgrade",
+        "below the limit, the request fails only at the upgrade"
+    );
     let held: Vec<_> =
         std::iter::from_fn(|| limiter.try_acquire(Tenant::Group(test_group_id())).ok()).collect();
     assert_eq!((held.len(), reason().await), (5, "tunnel_limit".into()));
-    limiter.try_acquire(Tenant::Group(GroupId::from_random(2))).unwrap();
+    limiter
+        .try_acquire(Tenant::Group(GroupId::from_random(2)))
+        .unwrap();
 }

@@ -51,11 +51,23 @@ mod tests {
             ("listen: 10.0.0.1:443", ""),
             ("public_url: https://a", "https://a"),
             ("public_url: https://b", "https://a https://b"),
-            ("{public_url: 'https://b', install: {gateway_url: 'wss://c'}}", "wss://c"),
+            (
+                "{public_url: 'https://b', install: {gateway_url: 'wss://c'}}",
+                "wss://c",
+            ),
         ] {
             let config = GatewayConfig::parse("test", config, &Default::default()).unwrap();
-            assert_eq!(UrlAdvertisement::new(&config).urls(Some(peers.clone())).join(" "), expected);
+            assert_eq!(
+                UrlAdvertisement::new(&config)
+                    .urls(Some(peers.clone()))
+                    .join(" "),
+                expected
+            );
         }
-        assert!(UrlAdvertisement::WithPeers("https://b".to_owned()).urls(None).is_empty());
+        assert!(
+            UrlAdvertisement::WithPeers("https://b".to_owned())
+                .urls(None)
+                .is_empty()
+        );
     }
 }

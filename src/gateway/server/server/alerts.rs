@@ -28,7 +28,11 @@ pub(super) async fn run_notifier(components: GatewayComponents) {
 fn gateway_alerts(components: &GatewayComponents) -> Vec<Alert> {
     let mut alerts = certificate_alerts(components);
     let conditions = components.registry.health().gateway_conditions().current();
-    alerts.extend(Alert::for_gateway_conditions(components.record.id, &components.record.url, &conditions));
+    alerts.extend(Alert::for_gateway_conditions(
+        components.record.id,
+        &components.record.url,
+        &conditions,
+    ));
     alerts
 }
 
@@ -44,11 +48,23 @@ fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
         Alert::for_expiring_certificate(id, name, validity, CERTIFICATE_EXPIRY_THRESHOLD, now)
     };
     let own = components.certificate.key.validity().ok();
-    let own = own
-        .and_then(|own| expiry_alert(gateway.to_string(), format!("gateway {}", components.record.url), own));
-    let callers = components.caller_certificate.as_ref().and_then(|callers| callers.key.validity().ok());
+    let own = own.and_then(|own| {
+        expiry_alert(
+            gateway.to_string(),
+            format!("gateway {}", components.record.url),
+            own,
+        )
+    });
+    let callers = components
+        .caller_certificate
+        .as_ref()
+        .and_then(|callers| callers.key.validity().ok());
     let callers = callers.and_then(|own| {
-        expiry_alert(format!("{gateway}/callers"), format!("callers of {}", components.record.url), own)
+        expiry_alert(
+            format!("{gateway}/callers"),
+            format!("callers of {}", components.record.url),
+            own,
+        )
     });
     [root, own, callers].into_iter().flatten().collect()
 }

@@ -44,11 +44,18 @@ const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Periodically updates group status, metrics and the advertised URLs, and renews the gateway's certificate.
 /// Runs until aborted and never waits for the store.
-pub(super) async fn run_maintenance(components: GatewayComponents, advertisement: UrlAdvertisement) {
+pub(super) async fn run_maintenance(
+    components: GatewayComponents,
+    advertisement: UrlAdvertisement,
+) {
     let mut exported = BTreeMap::new();
     let mut isolation = IsolationDetector::default();
-    let [mut status_ticker, mut metrics_ticker, mut renewal_ticker] =
-        [GROUP_STATUS_INTERVAL, METRICS_INTERVAL, CERTIFICATE_RENEWAL_INTERVAL].map(new_ticker);
+    let [mut status_ticker, mut metrics_ticker, mut renewal_ticker] = [
+        GROUP_STATUS_INTERVAL,
+        METRICS_INTERVAL,
+        CERTIFICATE_RENEWAL_INTERVAL,
+    ]
+    .map(new_ticker);
     loop {
         tokio::select! {
             _ = status_ticker.tick(), if !components.shutdown.handed_over.is_cancelled() => {
@@ -70,7 +77,12 @@ pub(super) async fn run_maintenance(components: GatewayComponents, advertisement
 }
 
 fn find_routes(components: &GatewayComponents) -> Routes {
-    let GatewayComponents { registry, peers, state, .. } = components;
+    let GatewayComponents {
+        registry,
+        peers,
+        state,
+        ..
+    } = components;
     if registry.has_live_tunnel() {
         return Routes::Available;
     }
@@ -84,7 +96,10 @@ fn find_routes(components: &GatewayComponents) -> Routes {
         };
     }
     let with_agents = peers.peers_with_agents();
-    if reachable.iter().any(|peer| with_agents.contains(&peer.gateway)) {
+    if reachable
+        .iter()
+        .any(|peer| with_agents.contains(&peer.gateway))
+    {
         Routes::Available
     } else if with_agents.is_empty() {
         Routes::NoneAnywhere
@@ -97,9 +112,15 @@ fn find_routes(components: &GatewayComponents) -> Routes {
 pub(super) async fn sample_traffic(components: GatewayComponents) {
     const INTERVAL_MS: u64 = SAMPLE_INTERVAL_S * 1_000;
     loop {
-        let groups: BTreeSet<GroupId> =
-            components.registry.directory().stored_group_ids().into_iter().collect();
-        components.sessions.sample_traffic(now_ms() / 1_000, |group| groups.contains(&group));
+        let groups: BTreeSet<GroupId> = components
+            .registry
+            .directory()
+            .stored_group_ids()
+            .into_iter()
+            .collect();
+        components
+            .sessions
+            .sample_traffic(now_ms() / 1_000, |group| groups.contains(&group));
         // The history's steps follow the wall clock, so that they line up across gateways.
         sleep(Duration::from_millis(INTERVAL_MS - now_ms() % INTERVAL_MS)).await;
     }
@@ -120,7 +141,10 @@ pub(super) async fn watch_ca(components: GatewayComponents) {
         }
         let reloaded = async {
             if authority.reload(store).await? {
-                info!(generation = authority.current().generation(), "certificate authority updated");
+                info!(
+                    generation = authority.current().generation(),
+                    "certificate authority updated"
+                );
                 components.certificate.renew_if_due(SystemTime::now())?;
             }
             setup::advance_rotation(store, authority).await
@@ -138,7 +162,9 @@ pub(super) async fn watch_ca(components: GatewayComponents) {
 
 /// Reloads the caller-facing certificate when its files change. Runs until aborted.
 pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertificate>) {
-    let Some(certificate) = certificate else { return std::future::pending().await };
+    let Some(certificate) = certificate else {
+        return std::future::pending().await;
+    };
     let mut ticker = new_ticker(CALLER_CERTIFICATE_RELOAD_INTERVAL);
     let mut failed = false;
     loop {
@@ -171,11 +197,18 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
         loop {
             heartbeats.tick().await;
             if let Err(error) = store.gateways().heartbeat(&components.record).await {
-                debug!(error = &error as &dyn Error, "failed to write gateway heartbeat to the store");
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to write gateway heartbeat to the store"
+                );
             }
         }
     };
-    components.shutdown.resign.run_until_cancelled(heartbeats).await;
+    components
+        .shutdown
+        .resign
+        .run_until_cancelled(heartbeats)
+        .await;
     if !components.shutdown.handed_over.is_cancelled() {
         components.deregister().await;
     }
@@ -189,10 +222,15 @@ pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
         ticker.tick().await;
         match with_cached_reads(load_enrolled_agents(&components)).await {
             Ok(found) => cloned = found,
-            Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
+            Err(error) => warn!(
+                error = &error as &dyn Error,
+                "failed to list enrolled agents"
+            ),
         }
         // If the store is unavailable, set the previous counts again so that the gauges do not expire.
-        cloned.iter().for_each(|(label, count)| metrics::set_cloned_agents(label, *count));
+        cloned
+            .iter()
+            .for_each(|(label, count)| metrics::set_cloned_agents(label, *count));
     }
 }
 
@@ -203,32 +241,59 @@ fn new_ticker(period: Duration) -> Interval {
 }
 
 /// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in each group.
-async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
+async fn load_enrolled_agents(
+    components: &GatewayComponents,
+) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
     let agents = components.state.store.agents().list().await?;
     let mut groups: BTreeMap<GroupId, Vec<&AgentRecord>> = BTreeMap::new();
     for agent in agents.iter() {
         groups.entry(agent.group).or_default().push(agent);
     }
-    let cloned = components.registry.directory().stored_groups().into_iter().map(|group| {
-        let agents = groups.remove(&group.group).unwrap_or_default();
-        let cloned = agents.iter().filter(|agent| agent.is_admitted() && agent.cloned_s.is_some()).count();
-        components.registry.health().set_enrolled_agents(group.group, agents);
-        (group.label, cloned)
-    });
+    let cloned = components
+        .registry
+        .directory()
+        .stored_groups()
+        .into_iter()
+        .map(|group| {
+            let agents = groups.remove(&group.group).unwrap_or_default();
+            let cloned = agents
+                .iter()
+                .filter(|agent| agent.is_admitted() && agent.cloned_s.is_some())
+                .count();
+            components
+                .registry
+                .health()
+                .set_enrolled_agents(group.group, agents);
+            (group.label, cloned)
+        });
     Ok(cloned.collect())
 }
 
 /// Recomputes the status of every group, so that the registry and the traffic history record when it changes.
 /// The notifier has usually recomputed it already, unless it is waiting for the store.
 async fn update_group_statuses(components: &GatewayComponents) {
-    for (index, group) in components.registry.directory().stored_group_ids().into_iter().enumerate() {
+    for (index, group) in components
+        .registry
+        .directory()
+        .stored_group_ids()
+        .into_iter()
+        .enumerate()
+    {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
         let max_age_ms = GROUP_STATUS_INTERVAL.as_millis() as u64;
         let now_ms = now_ms();
-        if let Some(state) = components.registry.health().refresh_health(group, max_age_ms, now_ms) {
-            components.sessions.traffic().write().observe_group(group, &state, now_ms);
+        if let Some(state) = components
+            .registry
+            .health()
+            .refresh_health(group, max_age_ms, now_ms)
+        {
+            components
+                .sessions
+                .traffic()
+                .write()
+                .observe_group(group, &state, now_ms);
         }
     }
 }
@@ -241,21 +306,39 @@ struct GaugeLabels {
 
 /// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too, because idle
 /// ones expire after a few minutes.
-async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<GroupId, GaugeLabels>) {
+async fn update_gauges(
+    components: &GatewayComponents,
+    exported: &mut BTreeMap<GroupId, GaugeLabels>,
+) {
     components.peers.update_peer_count_metric();
     let mut open = components.sessions.open_sessions_by_group();
     let mut before = std::mem::take(exported);
-    for (index, group) in components.registry.directory().stored_groups().into_iter().enumerate() {
+    for (index, group) in components
+        .registry
+        .directory()
+        .stored_groups()
+        .into_iter()
+        .enumerate()
+    {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
-        let status = components.registry.health().evaluate_health(group.group, now_ms());
+        let status = components
+            .registry
+            .health()
+            .evaluate_health(group.group, now_ms());
         let open = open.remove(&group.group).unwrap_or_default();
         let names = components.registry.health().agent_names(group.group);
         let series = group_metrics::set_group_gauges(&group, &status, &names, open);
         let label = group.label.clone();
-        if let Some(previous) = before.get(&group.group).filter(|previous| previous.label == label) {
-            previous.series.difference(&series).for_each(GaugeSeries::clear);
+        if let Some(previous) = before
+            .get(&group.group)
+            .filter(|previous| previous.label == label)
+        {
+            previous
+                .series
+                .difference(&series)
+                .for_each(GaugeSeries::clear);
             before.remove(&group.group);
         }
         exported.insert(group.group, GaugeLabels { label, series });

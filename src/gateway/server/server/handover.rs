@@ -52,7 +52,12 @@ impl GatewayHandover {
         config: Arc<GatewayConfig>,
         dialer: PeerGatewayDialer,
     ) -> Self {
-        Self(Arc::new(HandoverInner { components, config, dialer, loopback: Mutex::default() }))
+        Self(Arc::new(HandoverInner {
+            components,
+            config,
+            dialer,
+            loopback: Mutex::default(),
+        }))
     }
 
     pub fn generation(&self) -> Generation {
@@ -65,13 +70,22 @@ impl GatewayHandover {
     ///
     /// Fails if no loopback port can be opened.
     pub fn release(&self) -> io::Result<ReleasedState> {
-        let HandoverInner { components, config, loopback, .. } = &*self.0;
+        let HandoverInner {
+            components,
+            config,
+            loopback,
+            ..
+        } = &*self.0;
         let listener = Listener::private(listen::bind((Ipv4Addr::LOCALHOST, 0).into())?)?;
         let port = listener.local_addr()?.port();
-        let server =
-            components.build_main_listener(config, &components.shutdown.stop).map_err(io::Error::other)?;
+        let server = components
+            .build_main_listener(config, &components.shutdown.stop)
+            .map_err(io::Error::other)?;
         *loopback.lock() = Some((listener, server));
-        Ok(ReleasedState { port, ..ReleasedState::after_session(components.sessions.last_number()) })
+        Ok(ReleasedState {
+            port,
+            ..ReleasedState::after_session(components.sessions.last_number())
+        })
     }
 
     /// Carries on after a failed hot restart.
@@ -96,12 +110,18 @@ impl GatewayHandover {
 
     /// Continues from where the predecessor left off. Call this before [`Gateway::run`](super::Gateway::run).
     pub fn take_over(&self, predecessor: ReleasedState) {
-        self.0.components.sessions.skip_numbers_to(predecessor.first_session_number);
+        self.0
+            .components
+            .sessions
+            .skip_numbers_to(predecessor.first_session_number);
         self.0.components.dispatcher.expect_agents_to_reconnect();
     }
 
     /// Reports this process's sessions to the successor at the other end of `link`, until it closes.
-    pub async fn report_sessions(&self, link: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    pub async fn report_sessions(
+        &self,
+        link: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> io::Result<()> {
         self.0.components.dispatcher.report_to_successor(link).await
     }
 
@@ -117,7 +137,9 @@ impl GatewayHandover {
         generation: u32,
         port: u16,
     ) -> io::Result<()> {
-        let HandoverInner { components, dialer, .. } = &*self.0;
+        let HandoverInner {
+            components, dialer, ..
+        } = &*self.0;
         tokio::select! {
             result = components.dispatcher.count_predecessor_sessions(link) => result,
             never = Box::pin(dialer.connect_predecessor(components.record.id, generation, port)) => match never {},
@@ -126,8 +148,15 @@ impl GatewayHandover {
 
     /// Waits until the sessions have ended after [`Self::commit`], or this process has lingered for too long.
     pub(super) async fn linger(&self) {
-        let GatewayComponents { state, callers, dispatcher, registry, sessions, shutdown, .. } =
-            &self.0.components;
+        let GatewayComponents {
+            state,
+            callers,
+            dispatcher,
+            registry,
+            sessions,
+            shutdown,
+            ..
+        } = &self.0.components;
         state.store.revocations().journal().close_file().await;
         sleep(MIN_LINGER_TIME).await;
         let logins = async {
@@ -141,8 +170,14 @@ impl GatewayHandover {
         sleep(REQUEST_DELAY).await;
         drop(timeout(LOGIN_TIMEOUT, dispatcher.wait_for_pending_opens()).await);
         registry.start_lingering();
-        info!(sessions = sessions.open_session_count(), "ports closed, only finishing open sessions");
-        if timeout(MAX_LINGER_TIME, dispatcher.wait_for_sessions()).await.is_err() {
+        info!(
+            sessions = sessions.open_session_count(),
+            "ports closed, only finishing open sessions"
+        );
+        if timeout(MAX_LINGER_TIME, dispatcher.wait_for_sessions())
+            .await
+            .is_err()
+        {
             warn!("sessions have outlasted the time limit after a hot restart");
         }
         sleep(RESPONSE_DELAY).await;

@@ -40,8 +40,12 @@ impl IsolationDetector {
     pub(super) fn update(&mut self, routes: Routes, now: Instant) -> Option<&'static str> {
         self.has_had_route |= routes == Routes::Available;
         let detail = match routes {
-            Routes::OnlyAtPeers => "agents are connected only to gateways that this one cannot reach",
-            Routes::Unknown if self.has_had_route => "the store and the other gateways are unreachable too",
+            Routes::OnlyAtPeers => {
+                "agents are connected only to gateways that this one cannot reach"
+            }
+            Routes::Unknown if self.has_had_route => {
+                "the store and the other gateways are unreachable too"
+            }
             Routes::Available | Routes::NoneAnywhere | Routes::Unknown => {
                 self.lost_at = None;
                 self.doublings = 0;
@@ -67,36 +71,57 @@ mod tests {
     fn isolated_seconds(periods: &[(Routes, u64)]) -> Vec<u64> {
         let start = Instant::now();
         let mut detector = IsolationDetector::default();
-        let routes = periods.iter().flat_map(|(routes, seconds)| (0..*seconds).map(move |_| *routes));
+        let routes = periods
+            .iter()
+            .flat_map(|(routes, seconds)| (0..*seconds).map(move |_| *routes));
         let isolated = (0..).zip(routes).filter(|(second, routes)| {
-            detector.update(*routes, start + Duration::from_secs(*second)).is_some()
+            detector
+                .update(*routes, start + Duration::from_secs(*second))
+                .is_some()
         });
         isolated.map(|(second, _)| second).collect()
     }
 
     #[test]
     fn cold_start_is_never_blocked() {
-        assert!(isolated_seconds(&[(Routes::Unknown, 100), (Routes::NoneAnywhere, 100)]).is_empty());
-        assert!(isolated_seconds(&[(Routes::Available, 1), (Routes::NoneAnywhere, 100)]).is_empty());
+        assert!(
+            isolated_seconds(&[(Routes::Unknown, 100), (Routes::NoneAnywhere, 100)]).is_empty()
+        );
+        assert!(
+            isolated_seconds(&[(Routes::Available, 1), (Routes::NoneAnywhere, 100)]).is_empty()
+        );
     }
 
     #[test]
     fn gateway_is_isolated_until_it_has_a_route_or_no_peer_has() {
         for end in [Routes::Available, Routes::NoneAnywhere] {
             let expected: Vec<u64> = (15..1_000).collect();
-            assert_eq!(isolated_seconds(&[(Routes::OnlyAtPeers, 1_000), (end, 10)]), expected);
+            assert_eq!(
+                isolated_seconds(&[(Routes::OnlyAtPeers, 1_000), (end, 10)]),
+                expected
+            );
         }
     }
 
     #[test]
     fn gateway_without_the_store_lets_agents_try_again() {
-        let expected: Vec<u64> = [16..76, 121..241, 286..526, 571..811].into_iter().flatten().collect();
-        assert_eq!(isolated_seconds(&[(Routes::Available, 1), (Routes::Unknown, 850)]), expected);
+        let expected: Vec<u64> = [16..76, 121..241, 286..526, 571..811]
+            .into_iter()
+            .flatten()
+            .collect();
+        assert_eq!(
+            isolated_seconds(&[(Routes::Available, 1), (Routes::Unknown, 850)]),
+            expected
+        );
     }
 
     #[test]
     fn survivor_stays_ready_while_a_crashed_peer_is_still_listed() {
-        let periods = [(Routes::Available, 1), (Routes::OnlyAtPeers, 12), (Routes::NoneAnywhere, 100)];
+        let periods = [
+            (Routes::Available, 1),
+            (Routes::OnlyAtPeers, 12),
+            (Routes::NoneAnywhere, 100),
+        ];
         assert!(isolated_seconds(&periods).is_empty());
     }
 }

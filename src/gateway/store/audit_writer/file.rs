@@ -12,9 +12,15 @@ use crate::{AuditRecord, Store};
 
 /// Starts copying entries to the file at `path`, which an external program rotates.
 pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<()> {
-    let options =
-        AppenderOptions { rotation: LogRotation::External, queue_capacity: 4_096, count, format_gap };
-    let file = LineAppender::start(path, options, move |entry, text| format_entry(entry, gateway, text))?;
+    let options = AppenderOptions {
+        rotation: LogRotation::External,
+        queue_capacity: 4_096,
+        count,
+        format_gap,
+    };
+    let file = LineAppender::start(path, options, move |entry, text| {
+        format_entry(entry, gateway, text)
+    })?;
     store.audit_file.get_or_init(|| file);
     Ok(())
 }
@@ -40,7 +46,9 @@ fn count(result: LineResult, lines: u64) {
 }
 
 fn format_entry(entry: &AuditRecord, gateway: GatewayId, text: &mut Vec<u8>) {
-    let time = i64::try_from(entry.at_ms).ok().and_then(|at_ms| Timestamp::from_millisecond(at_ms).ok());
+    let time = i64::try_from(entry.at_ms)
+        .ok()
+        .and_then(|at_ms| Timestamp::from_millisecond(at_ms).ok());
     let line = json!({
         "time": time.unwrap_or_default().to_string(),
         "gateway": gateway,

@@ -20,20 +20,27 @@ const MAX_ENTRIES: u64 = 2_000_000;
 /// Deletes entries older than `retention` every hour. Runs until it is dropped.
 pub async fn enforce_retention(store: Store, retention: Duration) {
     // Initialize the counters. Prometheus cannot compute a rate from a counter's first sample.
-    AuditDropReason::ALL.into_iter().for_each(|reason| count_dropped_entries(reason, 0));
+    AuditDropReason::ALL
+        .into_iter()
+        .for_each(|reason| count_dropped_entries(reason, 0));
     let mut ticks = interval(CLEANUP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        match delete_expired_and_evict(&store, now_ms().saturating_sub(retention_ms), MAX_ENTRIES).await {
+        match delete_expired_and_evict(&store, now_ms().saturating_sub(retention_ms), MAX_ENTRIES)
+            .await
+        {
             Ok(0) => {}
             Ok(evicted) => warn!(
                 entries = evicted,
                 limit = MAX_ENTRIES,
                 "evicted the oldest entries of the most active sources because the audit log is full"
             ),
-            Err(error) => warn!(error = &error as &dyn Error, "failed to delete expired audit log entries"),
+            Err(error) => warn!(
+                error = &error as &dyn Error,
+                "failed to delete expired audit log entries"
+            ),
         }
     }
 }

@@ -46,7 +46,11 @@ impl Wal {
     pub(crate) fn for_database(database: &Path) -> Self {
         let mut log = database.as_os_str().to_owned();
         log.push("-wal");
-        Self(Arc::new(WalInner { path: log.into(), written: AtomicU64::new(0), synced: Mutex::default() }))
+        Self(Arc::new(WalInner {
+            path: log.into(),
+            written: AtomicU64::new(0),
+            synced: Mutex::default(),
+        }))
     }
 
     /// Waits until everything that was committed before the call is on disk.
@@ -59,9 +63,13 @@ impl Wal {
         let committed = self.0.written.load(SeqCst);
         let log = self.0.path.clone();
         let known_inode = synced.log_inode;
-        let log_inode =
-            spawn_blocking(move || sync_log_file(&log, known_inode)).await.map_err(io::Error::other)??;
-        *synced = SyncProgress { changes: committed, log_inode };
+        let log_inode = spawn_blocking(move || sync_log_file(&log, known_inode))
+            .await
+            .map_err(io::Error::other)??;
+        *synced = SyncProgress {
+            changes: committed,
+            log_inode,
+        };
         Ok(())
     }
 }
@@ -90,7 +98,8 @@ fn file_inode(file: &File) -> io::Result<Option<u64>> {
 /// Syncs the directory entry, so that the log can be found after a power failure.
 #[cfg(unix)]
 fn sync_directory(log: &Path) -> io::Result<()> {
-    log.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    log.parent()
+        .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 /// Always returns `None`. The inode only decides when to sync the directory, which Windows cannot do.

@@ -31,11 +31,16 @@ impl<T> ListCache<T> {
             return load.await.map(Arc::from);
         }
         // Read the version first. A concurrent change then only causes another read next time.
-        let version = sql("check whether a list has changed", "SELECT number FROM list_version")
-            .fetch_optional(db, |row| row.number("number"))
-            .await?;
+        let version = sql(
+            "check whether a list has changed",
+            "SELECT number FROM list_version",
+        )
+        .fetch_optional(db, |row| row.number("number"))
+        .await?;
         let cached = self.0.lock().clone();
-        if let Some((_, list)) = cached.filter(|(cached_version, _)| Some(*cached_version) == version) {
+        if let Some((_, list)) =
+            cached.filter(|(cached_version, _)| Some(*cached_version) == version)
+        {
             return Ok(list);
         }
         let list: Arc<[T]> = load.await?.into();

@@ -88,7 +88,9 @@ async fn listen(
         listener.listen(CHANNEL).await?;
         Ok::<_, sqlx::Error>(listener)
     };
-    let mut listener = timeout(timeouts.connect_timeout, connect).await.map_err(timed_out)??;
+    let mut listener = timeout(timeouts.connect_timeout, connect)
+        .await
+        .map_err(timed_out)??;
     listener.eager_reconnect(false);
     // Notifications may have been missed while there was no connection.
     notifications.send_modify(|count| *count += 1);
@@ -99,7 +101,9 @@ async fn listen(
             Ok(Err(error)) => return Err(error),
             Err(_) => {
                 let ping = sqlx::query("SELECT 1").execute(&mut listener);
-                timeout(timeouts.ping_timeout, ping).await.map_err(timed_out)??;
+                timeout(timeouts.ping_timeout, ping)
+                    .await
+                    .map_err(timed_out)??;
             }
         }
     }
@@ -116,7 +120,10 @@ mod tests {
     use crate::StoreLocation;
 
     /// Starts a TCP relay. Once `frozen` is set, its first connection stops transferring data.
-    async fn start_freezable_relay(to: u16, frozen: watch::Receiver<bool>) -> (u16, Arc<AtomicUsize>) {
+    async fn start_freezable_relay(
+        to: u16,
+        frozen: watch::Receiver<bool>,
+    ) -> (u16, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let count = Arc::new(AtomicUsize::new(0));
@@ -127,7 +134,8 @@ mod tests {
                 let mut frozen = frozen.clone();
                 tokio::spawn(async move {
                     let mut far = TcpStream::connect(("127.0.0.1", to)).await.unwrap();
-                    let freeze = async { drop(frozen.wait_for(|frozen| *frozen && is_first).await) };
+                    let freeze =
+                        async { drop(frozen.wait_for(|frozen| *frozen && is_first).await) };
                     tokio::select! {
                         _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
                         // Keep both sockets open, so that neither side notices.
@@ -147,10 +155,15 @@ mod tests {
         let (freeze, frozen) = watch::channel(false);
         let (port, connections) = start_freezable_relay(server.port(), frozen).await;
         let location = format!("postgres://warren@127.0.0.1:{port}/bell?sslmode=disable");
-        let StoreLocation::Postgres(url) = location.parse().unwrap() else { panic!("not PostgreSQL") };
+        let StoreLocation::Postgres(url) = location.parse().unwrap() else {
+            panic!("not PostgreSQL")
+        };
         let short = Duration::from_millis(200);
-        let timeouts =
-            ListenerTimeouts { ping_interval: short, ping_timeout: short, ..ListenerTimeouts::default() };
+        let timeouts = ListenerTimeouts {
+            ping_interval: short,
+            ping_timeout: short,
+            ..ListenerTimeouts::default()
+        };
         let change_listener = ChangeListener::default();
         let mut notifications = change_listener.subscribe();
         change_listener.start(url, timeouts);

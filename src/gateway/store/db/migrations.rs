@@ -43,11 +43,18 @@ impl Database {
     /// Whether the database has exactly the migrations of this binary. Unlike the migrator, this only reads.
     pub(crate) async fn is_migrated(&self) -> Result<bool> {
         let text = "SELECT checksum FROM _sqlx_migrations WHERE success ORDER BY version";
-        let applied =
-            sql("read the schema version", text).fetch_all(self, |row| row.get::<Vec<u8>>("checksum"));
-        let migrator = if self.is_sqlite() { &SQLITE_MIGRATOR } else { &POSTGRES_MIGRATOR };
+        let applied = sql("read the schema version", text)
+            .fetch_all(self, |row| row.get::<Vec<u8>>("checksum"));
+        let migrator = if self.is_sqlite() {
+            &SQLITE_MIGRATOR
+        } else {
+            &POSTGRES_MIGRATOR
+        };
         match applied.await {
-            Ok(applied) => Ok(migrator.iter().map(|migration| migration.checksum.to_vec()).eq(applied)),
+            Ok(applied) => Ok(migrator
+                .iter()
+                .map(|migration| migration.checksum.to_vec())
+                .eq(applied)),
             // A new database does not have the table.
             Err(StoreError::Database { .. }) => Ok(false),
             Err(error) => Err(error),
@@ -56,10 +63,17 @@ impl Database {
 
     /// Whether the last applied migration is the last one in this binary.
     pub(crate) async fn has_current_schema(&self) -> Result<bool> {
-        let applied = sql("read the schema version", "SELECT max(version) AS version FROM _sqlx_migrations")
-            .fetch_optional(self, |row| row.number_optional::<i64>("version"))
-            .await?;
-        let migrator = if self.is_sqlite() { &SQLITE_MIGRATOR } else { &POSTGRES_MIGRATOR };
+        let applied = sql(
+            "read the schema version",
+            "SELECT max(version) AS version FROM _sqlx_migrations",
+        )
+        .fetch_optional(self, |row| row.number_optional::<i64>("version"))
+        .await?;
+        let migrator = if self.is_sqlite() {
+            &SQLITE_MIGRATOR
+        } else {
+            &POSTGRES_MIGRATOR
+        };
         Ok(applied.flatten() == migrator.iter().map(|migration| migration.version).max())
     }
 }
@@ -71,9 +85,18 @@ pub(super) fn sqlite_schema() -> String {
 
 fn build_migrator(steps: &[MigrationFile]) -> Migrator {
     let step = |(file, text): &MigrationFile| {
-        let (number, description) = file.trim_end_matches(".sql").split_once('_').unwrap_or(("", file));
+        let (number, description) = file
+            .trim_end_matches(".sql")
+            .split_once('_')
+            .unwrap_or(("", file));
         let version = number.parse().unwrap_or(i64::MAX);
-        Migration::new(version, description.into(), MigrationType::Simple, text.into_sql_str(), false)
+        Migration::new(
+            version,
+            description.into(),
+            MigrationType::Simple,
+            text.into_sql_str(),
+            false,
+        )
     };
     Migrator::with_migrations(steps.iter().map(step).collect())
 }
@@ -87,12 +110,22 @@ mod tests {
     /// The embedded migrations must have the versions and checksums that sqlx computes from the files.
     #[tokio::test]
     async fn embedded_migrations_match_files() {
-        for (dir, embedded) in [("sqlite", &SQLITE_MIGRATOR), ("postgres", &POSTGRES_MIGRATOR)] {
-            let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("migrations").join(dir);
+        for (dir, embedded) in [
+            ("sqlite", &SQLITE_MIGRATOR),
+            ("postgres", &POSTGRES_MIGRATOR),
+        ] {
+            let files = Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("migrations")
+                .join(dir);
             let from_files = Migrator::new(files).await.unwrap();
             let describe = |migrator: &Migrator| {
-                let describe =
-                    |step: &Migration| (step.version, step.description.clone(), step.checksum.clone());
+                let describe = |step: &Migration| {
+                    (
+                        step.version,
+                        step.description.clone(),
+                        step.checksum.clone(),
+                    )
+                };
                 migrator.iter().map(describe).collect::<Vec<_>>()
             };
             assert_eq!(describe(embedded), describe(&from_files), "{dir}");

@@ -34,7 +34,11 @@ pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
 /// Creates the pool, which connects on first use.
 pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     let options = connect_options(url)?;
-    if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
+    if matches!(
+        options.get_ssl_mode(),
+        PgSslMode::Require | PgSslMode::Prefer
+    ) && url.is_remote()
+    {
         warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
     }
     let pool = pool_options::<Postgres>()
@@ -51,7 +55,10 @@ pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
                      SET idle_in_transaction_session_timeout = {}",
                     2 * limit
                 );
-                connection.execute(sqlx::AssertSqlSafe(limits)).await.map(drop)
+                connection
+                    .execute(sqlx::AssertSqlSafe(limits))
+                    .await
+                    .map(drop)
             })
         });
     Ok(pool.connect_lazy_with(options))
@@ -59,7 +66,10 @@ pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
 
 /// Takes a connection from the pool. If the server rejects the login, rereads the password file, which may have
 /// changed since the pool was created, and tries once more.
-pub(super) async fn acquire(pool: &PgPool, url: &PostgresUrl) -> sqlx::Result<PoolConnection<Postgres>> {
+pub(super) async fn acquire(
+    pool: &PgPool,
+    url: &PostgresUrl,
+) -> sqlx::Result<PoolConnection<Postgres>> {
     match pool.acquire().await {
         Err(sqlx::Error::Database(_)) if url.has_password_file() => {
             pool.set_connect_options(connect_options(url)?);
@@ -71,8 +81,13 @@ pub(super) async fn acquire(pool: &PgPool, url: &PostgresUrl) -> sqlx::Result<Po
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.
 pub(crate) fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
-    let pool = pool_options::<Postgres>().max_connections(1).acquire_timeout(ACQUIRE_TIMEOUT);
-    Ok(pool.idle_timeout(None).max_lifetime(None).connect_lazy_with(connect_options(url)?))
+    let pool = pool_options::<Postgres>()
+        .max_connections(1)
+        .acquire_timeout(ACQUIRE_TIMEOUT);
+    Ok(pool
+        .idle_timeout(None)
+        .max_lifetime(None)
+        .connect_lazy_with(connect_options(url)?))
 }
 
 fn connect_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {

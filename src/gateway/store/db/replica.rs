@@ -1,6 +1,8 @@
 //! An in-memory copy of the store, which answers reads while the database cannot.
 
-use sqlx::{AssertSqlSafe, ConnectOptions, Executor, SqliteConnection, sqlite::SqliteConnectOptions};
+use sqlx::{
+    AssertSqlSafe, ConnectOptions, Executor, SqliteConnection, sqlite::SqliteConnectOptions,
+};
 use tokio::sync::Mutex;
 
 use super::{DbRow, POSTGRES_UNIX_TIME, SQLITE_UNIX_TIME, Statement, migrations::sqlite_schema};
@@ -25,7 +27,11 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn new(inserts: Vec<Statement>, expires_s: u64) -> Self {
-        Self { inserts, expires_s, connection: Mutex::default() }
+        Self {
+            inserts,
+            expires_s,
+            connection: Mutex::default(),
+        }
     }
 
     pub(crate) async fn fetch_rows(&self, statement: &Statement) -> sqlx::Result<Vec<DbRow>> {
@@ -35,20 +41,30 @@ impl Replica {
             Some(connection) => connection,
             empty @ None => empty.insert(self.load().await?),
         };
-        let rows = connection.fetch_all(statement.to_sqlx_query::<sqlx::Sqlite>()).await?;
+        let rows = connection
+            .fetch_all(statement.to_sqlx_query::<sqlx::Sqlite>())
+            .await?;
         Ok(rows.into_iter().map(DbRow::Sqlite).collect())
     }
 
     async fn load(&self) -> sqlx::Result<SqliteConnection> {
         // Sorting must not need a temporary file, because the disk may be full.
-        let options =
-            SqliteConnectOptions::new().in_memory(true).foreign_keys(false).pragma("temp_store", "MEMORY");
+        let options = SqliteConnectOptions::new()
+            .in_memory(true)
+            .foreign_keys(false)
+            .pragma("temp_store", "MEMORY");
         let mut connection = options.connect().await?;
-        connection.execute(AssertSqlSafe(format!("BEGIN;\n{}", sqlite_schema()))).await?;
+        connection
+            .execute(AssertSqlSafe(format!("BEGIN;\n{}", sqlite_schema())))
+            .await?;
         for insert in &self.inserts {
-            connection.execute(insert.to_sqlx_query::<sqlx::Sqlite>()).await?;
+            connection
+                .execute(insert.to_sqlx_query::<sqlx::Sqlite>())
+                .await?;
         }
-        connection.execute(AssertSqlSafe(FINISH_LOADING.to_owned())).await?;
+        connection
+            .execute(AssertSqlSafe(FINISH_LOADING.to_owned()))
+            .await?;
         Ok(connection)
     }
 }

@@ -19,34 +19,59 @@ impl DbRow {
 
     pub(crate) fn parse<T: FromStr>(&self, column: &'static str) -> Result<T> {
         let text = self.text(column)?;
-        text.parse().map_err(|_| StoreError::Corrupt { what: column, found: text })
+        text.parse().map_err(|_| StoreError::Corrupt {
+            what: column,
+            found: text,
+        })
     }
 
     pub(crate) fn parse_optional<T: FromStr>(&self, column: &'static str) -> Result<Option<T>> {
-        let Some(text) = self.get::<Option<String>>(column)? else { return Ok(None) };
-        text.parse().map(Some).map_err(|_| StoreError::Corrupt { what: column, found: text })
+        let Some(text) = self.get::<Option<String>>(column)? else {
+            return Ok(None);
+        };
+        text.parse().map(Some).map_err(|_| StoreError::Corrupt {
+            what: column,
+            found: text,
+        })
     }
 
     pub(crate) fn number<T: TryFrom<i64>>(&self, column: &'static str) -> Result<T> {
         let number: i64 = self.get(column)?;
-        number.try_into().map_err(|_| StoreError::Corrupt { what: column, found: number.to_string() })
+        number.try_into().map_err(|_| StoreError::Corrupt {
+            what: column,
+            found: number.to_string(),
+        })
     }
 
-    pub(crate) fn number_optional<T: TryFrom<i64>>(&self, column: &'static str) -> Result<Option<T>> {
-        let Some(number) = self.get::<Option<i64>>(column)? else { return Ok(None) };
-        let corrupt = |_| StoreError::Corrupt { what: column, found: number.to_string() };
+    pub(crate) fn number_optional<T: TryFrom<i64>>(
+        &self,
+        column: &'static str,
+    ) -> Result<Option<T>> {
+        let Some(number) = self.get::<Option<i64>>(column)? else {
+            return Ok(None);
+        };
+        let corrupt = |_| StoreError::Corrupt {
+            what: column,
+            found: number.to_string(),
+        };
         number.try_into().map(Some).map_err(corrupt)
     }
 
     pub(crate) fn hash(&self, column: &'static str) -> Result<[u8; 32]> {
         let bytes: Vec<u8> = self.get(column)?;
         let length = bytes.len();
-        bytes.try_into().map_err(|_| StoreError::Corrupt { what: column, found: format!("{length} bytes") })
+        bytes.try_into().map_err(|_| StoreError::Corrupt {
+            what: column,
+            found: format!("{length} bytes"),
+        })
     }
 
     pub(crate) fn get<T>(&self, column: &'static str) -> Result<T>
     where
-        T: for<'r> Decode<'r, Sqlite> + Type<Sqlite> + for<'r> Decode<'r, Postgres> + Type<Postgres>,
+        T: for<'r> Decode<'r, Sqlite>
+            + Type<Sqlite>
+            + for<'r> Decode<'r, Postgres>
+            + Type<Postgres>,
     {
         match self {
             Self::Sqlite(row) => row.try_get(column),
@@ -69,13 +94,20 @@ pub(crate) fn map_unique_violation(
     name: impl fmt::Display,
 ) -> StoreError {
     match &error {
-        StoreError::Database { source: sqlx::Error::Database(cause), .. } if cause.is_unique_violation() => {
-            StoreError::AlreadyExists { what, name: name.to_string() }
-        }
+        StoreError::Database {
+            source: sqlx::Error::Database(cause),
+            ..
+        } if cause.is_unique_violation() => StoreError::AlreadyExists {
+            what,
+            name: name.to_string(),
+        },
         _ => error,
     }
 }
 
 pub(crate) fn not_found(what: &'static str, name: impl fmt::Display) -> StoreError {
-    StoreError::NotFound { what, name: name.to_string() }
+    StoreError::NotFound {
+        what,
+        name: name.to_string(),
+    }
 }

@@ -14,7 +14,11 @@ use super::{ACQUIRE_TIMEOUT, pool_options};
 const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The VFS that takes no file locks.
-const NO_LOCKING_VFS: &str = if cfg!(windows) { "win32-none" } else { "unix-none" };
+const NO_LOCKING_VFS: &str = if cfg!(windows) {
+    "win32-none"
+} else {
+    "unix-none"
+};
 
 /// Creates the file with mode 0600, unless it exists. SQLite copies that mode to its `-wal` and `-shm` files.
 pub(crate) fn create_file(path: &Path) -> sqlx::Result<()> {
@@ -34,7 +38,9 @@ pub(crate) fn pool(path: &Path) -> SqlitePool {
         .synchronous(SqliteSynchronous::Normal)
         .foreign_keys(true)
         .busy_timeout(BUSY_TIMEOUT);
-    let pool = pool_options::<Sqlite>().max_connections(MAX_CONNECTIONS).acquire_timeout(ACQUIRE_TIMEOUT * 2);
+    let pool = pool_options::<Sqlite>()
+        .max_connections(MAX_CONNECTIONS)
+        .acquire_timeout(ACQUIRE_TIMEOUT * 2);
     pool.connect_lazy_with(options)
 }
 
@@ -47,10 +53,18 @@ pub(crate) fn pool(path: &Path) -> SqlitePool {
 pub(crate) fn read_only_pool(path: &Path) -> SqlitePool {
     let mut log = path.as_os_str().to_owned();
     log.push("-wal");
-    let options = SqliteConnectOptions::new().filename(path).read_only(true).pragma("temp_store", "MEMORY");
+    let options = SqliteConnectOptions::new()
+        .filename(path)
+        .read_only(true)
+        .pragma("temp_store", "MEMORY");
     let options = match fs::metadata(log).is_ok_and(|log| log.len() > 0) {
-        true => options.vfs(NO_LOCKING_VFS).locking_mode(SqliteLockingMode::Exclusive),
+        true => options
+            .vfs(NO_LOCKING_VFS)
+            .locking_mode(SqliteLockingMode::Exclusive),
         false => options.immutable(true),
     };
-    pool_options::<Sqlite>().max_connections(1).acquire_timeout(ACQUIRE_TIMEOUT).connect_lazy_with(options)
+    pool_options::<Sqlite>()
+        .max_connections(1)
+        .acquire_timeout(ACQUIRE_TIMEOUT)
+        .connect_lazy_with(options)
 }

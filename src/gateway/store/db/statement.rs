@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 
 use sqlx::{AssertSqlSafe, Encode, Type, query::Query};
-use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId, WebhookId};
+use warren_core::id::{
+    AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId, WebhookId,
+};
 
 use super::{Database, DbRow, Transaction};
 use crate::{Destination, EventId, Result};
@@ -34,7 +36,11 @@ pub(crate) enum SqlExecutor<'a> {
 /// Creates a statement. `operation` describes it in error messages. External input must be bound as
 /// parameters and never be part of `text`.
 pub(crate) fn sql(operation: &'static str, text: impl Into<Cow<'static, str>>) -> Statement {
-    Statement { operation, text: text.into(), values: Vec::new() }
+    Statement {
+        operation,
+        text: text.into(),
+        values: Vec::new(),
+    }
 }
 
 impl Statement {
@@ -47,7 +53,11 @@ impl Statement {
     pub(crate) async fn execute(self, executor: impl Into<SqlExecutor<'_>>) -> Result<u64> {
         match executor.into() {
             SqlExecutor::Database(database) => {
-                let count = database.acquire(self.operation).await?.execute(&self).await?;
+                let count = database
+                    .acquire(self.operation)
+                    .await?
+                    .execute(&self)
+                    .await?;
                 database.sync_to_disk(self.operation).await?;
                 Ok(count)
             }
@@ -55,14 +65,21 @@ impl Statement {
         }
     }
 
-    pub(crate) async fn fetch_rows(self, executor: impl Into<SqlExecutor<'_>>) -> Result<Vec<DbRow>> {
+    pub(crate) async fn fetch_rows(
+        self,
+        executor: impl Into<SqlExecutor<'_>>,
+    ) -> Result<Vec<DbRow>> {
         match executor.into() {
             SqlExecutor::Database(database) if self.text.trim_start().starts_with("SELECT") => {
                 database.read(&self).await
             }
             // Writes can return rows too, and need a sync.
             SqlExecutor::Database(database) => {
-                let rows = database.acquire(self.operation).await?.fetch_rows(&self).await?;
+                let rows = database
+                    .acquire(self.operation)
+                    .await?
+                    .fetch_rows(&self)
+                    .await?;
                 database.sync_to_disk(self.operation).await?;
                 Ok(rows)
             }
@@ -91,7 +108,11 @@ impl Statement {
         executor: impl Into<SqlExecutor<'_>>,
         read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Option<T>> {
-        self.fetch_optional_row(executor).await?.as_ref().map(read).transpose()
+        self.fetch_optional_row(executor)
+            .await?
+            .as_ref()
+            .map(read)
+            .transpose()
     }
 
     pub(crate) fn with_text_replaced(&self, from: &str, to: &str) -> Self {
@@ -113,11 +134,14 @@ impl Statement {
         Vec<u8>: for<'q> Encode<'q, DB> + Type<DB>,
     {
         let query = sqlx::query(AssertSqlSafe(self.text.clone()));
-        self.values.iter().cloned().fold(query, |query, value| match value {
-            SqlValue::Text(text) => query.bind(text),
-            SqlValue::Number(number) => query.bind(number),
-            SqlValue::Bytes(bytes) => query.bind(bytes),
-        })
+        self.values
+            .iter()
+            .cloned()
+            .fold(query, |query, value| match value {
+                SqlValue::Text(text) => query.bind(text),
+                SqlValue::Number(number) => query.bind(number),
+                SqlValue::Bytes(bytes) => query.bind(bytes),
+            })
     }
 }
 

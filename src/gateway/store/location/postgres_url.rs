@@ -5,8 +5,14 @@ use std::{fmt, path::PathBuf, str::FromStr};
 use super::StoreUrlError;
 
 /// The supported query parameters, which mean the same as in libpq.
-const SUPPORTED_PARAMETERS: [&str; 6] =
-    ["host", "application_name", "sslmode", "sslrootcert", "sslcert", "sslkey"];
+const SUPPORTED_PARAMETERS: [&str; 6] = [
+    "host",
+    "application_name",
+    "sslmode",
+    "sslrootcert",
+    "sslcert",
+    "sslkey",
+];
 
 /// A URL of the form `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. `Display` and `Debug` omit the
 /// password.
@@ -37,12 +43,18 @@ pub(crate) enum ResolvedPassword {
 impl PostgresUrl {
     /// Replaces the password.
     pub fn with_password(self, text: String) -> Self {
-        Self { password: Some(PasswordSource::Text(text)), ..self }
+        Self {
+            password: Some(PasswordSource::Text(text)),
+            ..self
+        }
     }
 
     /// Replaces the password with the content of `file`, which is read when the store connects.
     pub fn with_password_file(self, file: PathBuf) -> Self {
-        Self { password: Some(PasswordSource::File(file)), ..self }
+        Self {
+            password: Some(PasswordSource::File(file)),
+            ..self
+        }
     }
 
     pub fn password_file(&self) -> Option<&PathBuf> {
@@ -70,7 +82,10 @@ impl PostgresUrl {
             Some(PasswordSource::File(path)) => {
                 let text = warren_core::settings::text_file::decode(std::fs::read(path)?)?;
                 ResolvedPassword::Text(
-                    text.strip_suffix('\n').unwrap_or(&text).trim_end_matches('\r').to_owned(),
+                    text.strip_suffix('\n')
+                        .unwrap_or(&text)
+                        .trim_end_matches('\r')
+                        .to_owned(),
                 )
             }
         })
@@ -106,7 +121,9 @@ impl FromStr for PostgresUrl {
     /// Parses the URL. Errors never quote the input, which may contain a password.
     fn from_str(text: &str) -> Result<Self, StoreUrlError> {
         let invalid = |reason: &'static str| StoreUrlError::Postgres(reason);
-        let rest = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
+        let rest = text
+            .strip_prefix("postgres://")
+            .or_else(|| text.strip_prefix("postgresql://"));
         let rest = rest.ok_or_else(|| invalid("the scheme must be postgres://"))?;
         let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, database) = before_query.split_once('/').unwrap_or((before_query, ""));
@@ -138,7 +155,9 @@ impl FromStr for PostgresUrl {
             has_sslmode |= key == "sslmode";
             if key == "host" {
                 // A host name here would override the URL's host and evade the check for a remote database.
-                let is_directory = ["/", "%2F", "%2f"].iter().any(|root| value.starts_with(root));
+                let is_directory = ["/", "%2F", "%2f"]
+                    .iter()
+                    .any(|root| value.starts_with(root));
                 if !is_directory {
                     return Err(invalid(
                         "the host parameter must be a Unix socket directory, not a hostname",
@@ -150,8 +169,16 @@ impl FromStr for PostgresUrl {
         if host.is_empty() && !socket {
             return Err(invalid("missing host"));
         }
-        let user_prefix = if userinfo.is_empty() { String::new() } else { format!("{user}@") };
-        let query_suffix = if query.is_empty() { String::new() } else { format!("?{query}") };
+        let user_prefix = if userinfo.is_empty() {
+            String::new()
+        } else {
+            format!("{user}@")
+        };
+        let query_suffix = if query.is_empty() {
+            String::new()
+        } else {
+            format!("?{query}")
+        };
         Ok(Self {
             redacted: format!("postgres://{user_prefix}{host}/{database}{query_suffix}"),
             password: password.map(|password| PasswordSource::Encoded(password.to_owned())),
@@ -178,7 +205,10 @@ fn is_loopback(host: &str) -> bool {
         Some(rest) => rest.split(']').next().unwrap_or(rest),
         None => host.split(':').next().unwrap_or(host),
     };
-    name == "localhost" || name.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+    name == "localhost"
+        || name
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]
@@ -191,8 +221,12 @@ mod tests {
 
     #[test]
     fn password_is_omitted_from_display_and_debug() {
-        let url = parse("postgresql://ann:s%40cret@db.example:5433/warren?sslmode=require").unwrap();
-        assert_eq!(url.to_string(), "postgres://ann@db.example:5433/warren?sslmode=require");
+        let url =
+            parse("postgresql://ann:s%40cret@db.example:5433/warren?sslmode=require").unwrap();
+        assert_eq!(
+            url.to_string(),
+            "postgres://ann@db.example:5433/warren?sslmode=require"
+        );
         assert!(!format!("{url:?}").contains("cret"));
         assert!(url.has_password());
         assert!(
@@ -230,7 +264,11 @@ mod tests {
             ("postgres://127.0.0.1/w", false),
             ("postgres:///w?host=/run/postgresql", false),
         ] {
-            assert_eq!(parse(text).unwrap().defaults_to_verified_tls(), needs, "{text}");
+            assert_eq!(
+                parse(text).unwrap().defaults_to_verified_tls(),
+                needs,
+                "{text}"
+            );
         }
     }
 
@@ -239,7 +277,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("password");
         std::fs::write(&file, "open sesame\n").unwrap();
-        let url = parse("postgres://ann@db/w").unwrap().with_password_file(file.clone());
+        let url = parse("postgres://ann@db/w")
+            .unwrap()
+            .with_password_file(file.clone());
         assert!(
             matches!(url.resolve_password().unwrap(), ResolvedPassword::Text(text) if text == "open sesame")
         );

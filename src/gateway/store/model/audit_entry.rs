@@ -40,8 +40,9 @@ impl AuditRecord {
     /// Returns about how much room the entry takes in the store, with its indexes.
     pub fn size_bytes(&self) -> usize {
         const FIXED_BYTES: usize = 200;
-        let texts =
-            [&self.actor, &self.action, &self.subject, &self.outcome].into_iter().chain(&self.changes);
+        let texts = [&self.actor, &self.action, &self.subject, &self.outcome]
+            .into_iter()
+            .chain(&self.changes);
         FIXED_BYTES + texts.map(String::len).sum::<usize>()
     }
 }

@@ -60,7 +60,11 @@ impl CallerRecord {
 
 impl ResourceGrant {
     pub fn covers(&self, group: GroupId, resource: &Name) -> bool {
-        self.group == group && self.resource.as_ref().is_none_or(|granted| granted == resource)
+        self.group == group
+            && self
+                .resource
+                .as_ref()
+                .is_none_or(|granted| granted == resource)
     }
 
     /// Whether this grant allows everything that `other` does.
@@ -71,7 +75,12 @@ impl ResourceGrant {
 
 impl fmt::Display for ResourceGrant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.group, self.resource.as_ref().map_or("*", Name::as_str))
+        write!(
+            f,
+            "{}/{}",
+            self.group,
+            self.resource.as_ref().map_or("*", Name::as_str)
+        )
     }
 }
 
@@ -84,6 +93,9 @@ impl FromStr for ResourceGrant {
             "*" => None,
             name => Some(name.parse().map_err(|_| ())?),
         };
-        Ok(Self { group: group.parse().map_err(|_| ())?, resource })
+        Ok(Self {
+            group: group.parse().map_err(|_| ())?,
+            resource,
+        })
     }
 }

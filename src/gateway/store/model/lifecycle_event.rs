@@ -116,8 +116,13 @@ impl FromStr for EventId {
     type Err = EventIdError;
 
     fn from_str(text: &str) -> Result<Self, EventIdError> {
-        let number = text.strip_prefix("evt_").and_then(|digits| u128::from_str_radix(digits, 16).ok());
-        number.map(Self).filter(|id| id.to_string() == text).ok_or(EventIdError)
+        let number = text
+            .strip_prefix("evt_")
+            .and_then(|digits| u128::from_str_radix(digits, 16).ok());
+        number
+            .map(Self)
+            .filter(|id| id.to_string() == text)
+            .ok_or(EventIdError)
     }
 }
 
@@ -144,9 +149,19 @@ mod tests {
     #[test]
     fn ids_increase_even_if_the_clock_goes_back() {
         let mut last = EventId::default();
-        for (now_ms, random) in [(9_000, u128::MAX), (9_000, 0), (5, 7), (9_001, 0), (70_000, 3)] {
+        for (now_ms, random) in [
+            (9_000, u128::MAX),
+            (9_000, 0),
+            (5, 7),
+            (9_001, 0),
+            (70_000, 3),
+        ] {
             let next = last.next(now_ms, random);
-            assert!(next > last && next.to_string() > last.to_string() && next >= EventId::first_at(now_ms));
+            assert!(
+                next > last
+                    && next.to_string() > last.to_string()
+                    && next >= EventId::first_at(now_ms)
+            );
             assert_eq!(next.to_string().parse(), Ok(next));
             last = next;
         }

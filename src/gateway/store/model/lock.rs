@@ -8,7 +8,9 @@ use warren_core::id::{CallerId, CustomerId, GroupId, LockId, Name, Tenant};
 use super::ScopeLevel;
 
 /// What a lock applies to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum LockTarget {
@@ -37,7 +39,9 @@ pub struct LockRecord {
 impl LockRecord {
     /// Returns the only tenant whose sessions the lock can affect, or `None` if it can affect any.
     pub fn tenant(&self) -> Option<Tenant> {
-        self.customer.map(Tenant::Customer).or(self.group.map(Tenant::Group))
+        self.customer
+            .map(Tenant::Customer)
+            .or(self.group.map(Tenant::Group))
     }
 }
 

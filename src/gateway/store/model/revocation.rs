@@ -48,7 +48,12 @@ pub struct Revocation {
 impl Revocation {
     /// Creates a revocation that takes effect at once.
     pub(crate) const fn new(credential: Credential, expires_s: Option<u64>, now_ms: u64) -> Self {
-        Self { credential, created_ms: now_ms, effective_s: 0, expires_s }
+        Self {
+            credential,
+            created_ms: now_ms,
+            effective_s: 0,
+            expires_s,
+        }
     }
 
     pub(crate) fn is_expired(&self, now_s: u64) -> bool {
@@ -56,13 +61,21 @@ impl Revocation {
     }
 
     /// Returns what a caller loses in a change. `after` is `None` if the caller is deleted.
-    pub(crate) fn of_caller(before: &CallerRecord, after: Option<&CallerRecord>, now_ms: u64) -> Vec<Self> {
+    pub(crate) fn of_caller(
+        before: &CallerRecord,
+        after: Option<&CallerRecord>,
+        now_ms: u64,
+    ) -> Vec<Self> {
         let revoke = |credential| Self::new(credential, before.expires_s, now_ms);
         let mut lost = Vec::new();
         if after.is_none_or(|after| after.token_hash != before.token_hash) {
             // A setup file can declare the same token again, with a new expiration time.
             let expires_s = before.expires_s.filter(|_| !before.is_token_declared);
-            lost.push(Self::new(Credential::Token(before.token_hash), expires_s, now_ms));
+            lost.push(Self::new(
+                Credential::Token(before.token_hash),
+                expires_s,
+                now_ms,
+            ));
         }
         let Some(after) = after else {
             lost.push(revoke(Credential::Caller(before.id)));
@@ -74,21 +87,32 @@ impl Revocation {
             }
         }
         if let Some(effective_s) = after.expires_s
-            && before.expires_s.is_none_or(|before_s| effective_s < before_s)
+            && before
+                .expires_s
+                .is_none_or(|before_s| effective_s < before_s)
         {
-            lost.push(Self { effective_s, ..revoke(Credential::Lifetime(before.id)) });
+            lost.push(Self {
+                effective_s,
+                ..revoke(Credential::Lifetime(before.id))
+            });
         }
         lost
     }
 
     /// Returns what a user loses in a change. `after` is `None` if the user is deleted.
-    pub(crate) fn of_user(before: &UserRecord, after: Option<&UserRecord>, now_ms: u64) -> Vec<Self> {
+    pub(crate) fn of_user(
+        before: &UserRecord,
+        after: Option<&UserRecord>,
+        now_ms: u64,
+    ) -> Vec<Self> {
         if before.sso_name.is_some() {
             // An SSO user has only console sessions, and gets the same ID again at the next sign-in.
             return Vec::new();
         }
         let current = (before.token.hash, before.token.expires_s);
-        let previous = before.previous_token.map(|token| (token.hash, Some(token.expires_s)));
+        let previous = before
+            .previous_token
+            .map(|token| (token.hash, Some(token.expires_s)));
         let mut lost = Vec::new();
         for (hash, expires_s) in [current].into_iter().chain(previous) {
             if after.is_some_and(|after| after.token.hash == hash) {
@@ -105,7 +129,11 @@ impl Revocation {
             lost.push(revocation);
         }
         if after.is_none() {
-            lost.push(Self::new(Credential::User(before.id), before.token.expires_s, now_ms));
+            lost.push(Self::new(
+                Credential::User(before.id),
+                before.token.expires_s,
+                now_ms,
+            ));
         }
         lost
     }
@@ -139,7 +167,9 @@ impl fmt::Display for Credential {
             Self::Token(hash) => write!(f, "token {}", STANDARD.encode(hash)),
             Self::RegistrationToken(id) => write!(f, "registration_token {id}"),
             Self::Agent(id) => write!(f, "agent {id}"),
-            Self::ServiceAccount(id, hash) => write!(f, "service_account {id} {}", STANDARD.encode(hash)),
+            Self::ServiceAccount(id, hash) => {
+                write!(f, "service_account {id} {}", STANDARD.encode(hash))
+            }
             Self::User(id) => write!(f, "user {id}"),
             Self::Caller(id) => write!(f, "caller {id}"),
             Self::Grant(id, grant) => write!(f, "grant {id} {grant}"),
@@ -166,7 +196,11 @@ impl FromStr for Credential {
             text.parse().map_err(drop)
         }
         fn parse_hash(text: &str) -> Result<[u8; 32], ()> {
-            STANDARD.decode(text).map_err(drop)?.try_into().map_err(drop)
+            STANDARD
+                .decode(text)
+                .map_err(drop)?
+                .try_into()
+                .map_err(drop)
         }
         let words: Vec<&str> = text.split(' ').collect();
         Ok(match words[..] {

@@ -50,9 +50,10 @@ impl Scope {
         match (self, other) {
             (Self::All, _) => true,
             (Self::Customer(own), Self::Customer(other)) => own.id == other.id,
-            (Self::Customer(own), Self::Group(group)) => {
-                group.customer.as_ref().is_some_and(|owner| owner.id == own.id)
-            }
+            (Self::Customer(own), Self::Group(group)) => group
+                .customer
+                .as_ref()
+                .is_some_and(|owner| owner.id == own.id),
             (Self::Group(own), Self::Group(other)) => own.id == other.id,
             (Self::Customer(_) | Self::Group(_), _) => false,
         }
@@ -63,9 +64,10 @@ impl Scope {
         match self {
             Self::All => None,
             Self::Customer(customer) => Some(Tenant::Customer(customer.id)),
-            Self::Group(group) => {
-                Some(Tenant::of_group(group.id, group.customer.as_ref().map(|customer| customer.id)))
-            }
+            Self::Group(group) => Some(Tenant::of_group(
+                group.id,
+                group.customer.as_ref().map(|customer| customer.id),
+            )),
         }
     }
 
@@ -83,9 +85,11 @@ impl Scope {
         match self {
             Self::All => None,
             Self::Customer(customer) => Some(customer.name.to_string()),
-            Self::Group(GroupRef { name, customer: Some(customer), .. }) => {
-                Some(format!("{}/{name}", customer.name))
-            }
+            Self::Group(GroupRef {
+                name,
+                customer: Some(customer),
+                ..
+            }) => Some(format!("{}/{name}", customer.name)),
             Self::Group(group) => Some(group.name.to_string()),
         }
     }
@@ -99,8 +103,14 @@ impl GroupRecord {
 
 impl From<&GroupRecord> for Scope {
     fn from(group: &GroupRecord) -> Self {
-        let GroupRecord { id, name, customer, .. } = group;
-        Self::Group(GroupRef { id: *id, name: name.clone(), customer: customer.clone() })
+        let GroupRecord {
+            id, name, customer, ..
+        } = group;
+        Self::Group(GroupRef {
+            id: *id,
+            name: name.clone(),
+            customer: customer.clone(),
+        })
     }
 }
 
@@ -109,11 +119,18 @@ mod tests {
     use super::*;
 
     fn customer(number: u64, name: &str) -> CustomerRef {
-        CustomerRef { id: CustomerId::from_random(number), name: name.parse().unwrap() }
+        CustomerRef {
+            id: CustomerId::from_random(number),
+            name: name.parse().unwrap(),
+        }
     }
 
     fn group(number: u64, customer: Option<CustomerRef>) -> Scope {
-        Scope::Group(GroupRef { id: GroupId::from_random(number), name: "site".parse().unwrap(), customer })
+        Scope::Group(GroupRef {
+            id: GroupId::from_random(number),
+            name: "site".parse().unwrap(),
+            customer,
+        })
     }
 
     #[test]
@@ -130,11 +147,19 @@ mod tests {
         ];
         let inside = [&[0, 1, 2, 3, 4, 5][..], &[1, 3], &[2, 4], &[3], &[4], &[5]];
         for (own, inside) in scopes.iter().zip(inside) {
-            let found: Vec<_> = (0..scopes.len()).filter(|other| own.contains(&scopes[*other])).collect();
+            let found: Vec<_> = (0..scopes.len())
+                .filter(|other| own.contains(&scopes[*other]))
+                .collect();
             assert_eq!(found, inside, "{own:?}");
         }
-        let labels: Vec<_> = scopes.iter().map(|scope| scope.label().unwrap_or_default()).collect();
-        assert_eq!(labels, ["", "acme", "other", "acme/site", "other/site", "site"]);
+        let labels: Vec<_> = scopes
+            .iter()
+            .map(|scope| scope.label().unwrap_or_default())
+            .collect();
+        assert_eq!(
+            labels,
+            ["", "acme", "other", "acme/site", "other/site", "site"]
+        );
         assert!(ScopeLevel::Group < ScopeLevel::Customer && ScopeLevel::Customer < ScopeLevel::All);
     }
 }

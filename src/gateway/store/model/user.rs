@@ -37,7 +37,10 @@ pub struct Creator {
 
 impl From<&UserRecord> for Creator {
     fn from(user: &UserRecord) -> Self {
-        Self { id: user.id, name: user.label() }
+        Self {
+            id: user.id,
+            name: user.label(),
+        }
     }
 }
 
@@ -78,20 +81,29 @@ impl UserRecord {
         if matches(&self.token.hash) {
             return Some(self.token.expires_s.unwrap_or(u64::MAX));
         }
-        self.previous_token.filter(|token| matches(&token.hash)).map(|token| token.expires_s)
+        self.previous_token
+            .filter(|token| matches(&token.hash))
+            .map(|token| token.expires_s)
     }
 
     /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it expires sooner.
     pub fn rotate_token(&mut self, token: UserToken, overlap_s: u64) {
-        let expires_s =
-            token.created_s.saturating_add(overlap_s).min(self.token.expires_s.unwrap_or(u64::MAX));
-        self.previous_token = Some(PreviousToken { hash: self.token.hash, expires_s });
+        let expires_s = token
+            .created_s
+            .saturating_add(overlap_s)
+            .min(self.token.expires_s.unwrap_or(u64::MAX));
+        self.previous_token = Some(PreviousToken {
+            hash: self.token.hash,
+            expires_s,
+        });
         self.token = token;
     }
 }
 
 /// A user's role. Each role includes the permissions of those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::Display)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::Display,
+)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum UserRole {
     Viewer,
@@ -135,7 +147,11 @@ mod tests {
 
     #[test]
     fn overlap_never_extends_previous_token() {
-        let token = |byte, created_s, expires_s| UserToken { hash: [byte; 32], created_s, expires_s };
+        let token = |byte, created_s, expires_s| UserToken {
+            hash: [byte; 32],
+            created_s,
+            expires_s,
+        };
         let mut user = UserRecord {
             id: UserId::from_random(1),
             name: "ann".parse().unwrap(),
@@ -147,8 +163,9 @@ mod tests {
             previous_token: None,
             creator: None,
         };
-        let expiries =
-            |user: &UserRecord| [1, 2, 3].map(|byte| user.matching_token_expiry(|hash| *hash == [byte; 32]));
+        let expiries = |user: &UserRecord| {
+            [1, 2, 3].map(|byte| user.matching_token_expiry(|hash| *hash == [byte; 32]))
+        };
         assert_eq!(expiries(&user), [Some(u64::MAX), None, None]);
         user.rotate_token(token(2, 100, Some(200)), 60);
         assert_eq!(expiries(&user), [Some(160), Some(200), None]);

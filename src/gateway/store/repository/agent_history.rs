@@ -42,8 +42,13 @@ impl AgentRepository<'_> {
         .execute(&mut tx)
         .await?;
         // Another gateway may still have a tunnel from the previous process.
-        let summary =
-            |agent: &AgentRecord| (agent.history.previous_boot_id, agent.history.restored_s, agent.cloned_s);
+        let summary = |agent: &AgentRecord| {
+            (
+                agent.history.previous_boot_id,
+                agent.history.restored_s,
+                agent.cloned_s,
+            )
+        };
         match swapped > 0 && summary(before) != summary(after) {
             true => tx.commit_and_notify().await?,
             false => tx.commit().await?,
@@ -60,8 +65,15 @@ impl AgentRepository<'_> {
         not_after_s: u64,
     ) -> Result<bool> {
         let text = "UPDATE agents SET serial = $3, not_after_s = $4 WHERE id = $1 AND serial = $2";
-        let statement = sql("adopt a certificate", text).bind(agent.id).bind(agent.serial.as_str());
-        Ok(statement.bind(serial).bind(not_after_s).execute(self.db).await? > 0)
+        let statement = sql("adopt a certificate", text)
+            .bind(agent.id)
+            .bind(agent.serial.as_str());
+        Ok(statement
+            .bind(serial)
+            .bind(not_after_s)
+            .execute(self.db)
+            .await?
+            > 0)
     }
 
     /// Clears an agent's clone flag. The next process that connects holds the identity. Returns `false` if
@@ -85,7 +97,11 @@ impl AgentRepository<'_> {
     /// already known.
     pub async fn request_renewal(self, id: AgentId) -> Result<bool> {
         let text = "UPDATE agents SET renewal_approval = 1 WHERE id = $1 AND renewal_approval = 0";
-        Ok(sql("record a renewal request", text).bind(id).execute(self.db).await? > 0)
+        Ok(sql("record a renewal request", text)
+            .bind(id)
+            .execute(self.db)
+            .await?
+            > 0)
     }
 
     /// Approves one renewal after the grace period. Returns `false` if the agent is revoked, or has neither
@@ -93,7 +109,12 @@ impl AgentRepository<'_> {
     pub async fn approve_renewal(self, id: AgentId, now_s: u64) -> Result<bool> {
         let text = "UPDATE agents SET renewal_approval = 2 WHERE id = $1 AND revoked_s IS NULL \
                     AND (renewal_approval > 0 OR (not_after_s > 0 AND not_after_s < $2))";
-        Ok(sql("approve a renewal", text).bind(id).bind(now_s).execute(self.db).await? > 0)
+        Ok(sql("approve a renewal", text)
+            .bind(id)
+            .bind(now_s)
+            .execute(self.db)
+            .await?
+            > 0)
     }
 
     /// Recreates the record of an agent that the store has forgotten, as awaiting approval, or as revoked if
@@ -131,12 +152,20 @@ impl AgentRepository<'_> {
 
     /// Revokes an agent without an admin's request. `is_swept` marks an ephemeral agent that stayed offline,
     /// which may enroll again by itself. Returns `false` if the agent is unknown or already revoked.
-    pub async fn revoke_automatically(self, id: AgentId, is_swept: bool, now_s: u64) -> Result<bool> {
+    pub async fn revoke_automatically(
+        self,
+        id: AgentId,
+        is_swept: bool,
+        now_s: u64,
+    ) -> Result<bool> {
         let op = "revoke an agent";
         let mut tx = self.db.begin(op).await?;
         let revoked = mark_revoked(&mut tx, id, now_s).await?;
         if revoked && is_swept {
-            sql(op, "UPDATE agents SET swept = 1 WHERE id = $1").bind(id).execute(&mut tx).await?;
+            sql(op, "UPDATE agents SET swept = 1 WHERE id = $1")
+                .bind(id)
+                .execute(&mut tx)
+                .await?;
         } else if revoked {
             record_revocation(&mut tx, id).await?;
         }
@@ -159,28 +188,52 @@ impl AgentRepository<'_> {
     /// Records that these agents had a tunnel at `now_s`.
     pub async fn mark_seen(self, agents: &[AgentId], now_s: u64) -> Result<()> {
         for batch in agents.chunks(MAX_BATCH) {
-            let parameters: Vec<_> = (0..batch.len()).map(|index| format!("${}", index + 2)).collect();
-            let text = format!("UPDATE agents SET last_seen_s = $1 WHERE id IN ({})", parameters.join(", "));
+            let parameters: Vec<_> = (0..batch.len())
+                .map(|index| format!("${}", index + 2))
+                .collect();
+            let text = format!(
+                "UPDATE agents SET last_seen_s = $1 WHERE id IN ({})",
+                parameters.join(", ")
+            );
             let statement = sql("record when agents were last seen", text).bind(now_s);
-            batch.iter().fold(statement, |statement, id| statement.bind(*id)).execute(self.db).await?;
+            batch
+                .iter()
+                .fold(statement, |statement, id| statement.bind(*id))
+                .execute(self.db)
+                .await?;
         }
         Ok(())
     }
 
     /// Tells the other gateways which agents have a tunnel to `gateway`, and the boot ID of each.
-    pub async fn publish_connected(self, gateway: GatewayId, agents: &BTreeMap<AgentId, u64>) -> Result<()> {
-        let ids: Vec<_> = agents.iter().map(|(agent, boot_id)| format!("{agent}@{boot_id}")).collect();
-        sql("publish the connected agents", "UPDATE gateways SET connected_agents = $2 WHERE id = $1")
-            .bind(gateway)
-            .bind(ids.join(" "))
-            .execute(self.db)
-            .await
-            .map(drop)
+    pub async fn publish_connected(
+        self,
+        gateway: GatewayId,
+        agents: &BTreeMap<AgentId, u64>,
+    ) -> Result<()> {
+        let ids: Vec<_> = agents
+            .iter()
+            .map(|(agent, boot_id)| format!("{agent}@{boot_id}"))
+            .collect();
+        sql(
+            "publish the connected agents",
+            "UPDATE gateways SET connected_agents = $2 WHERE id = $1",
+        )
+        .bind(gateway)
+        .bind(ids.join(" "))
+        .execute(self.db)
+        .await
+        .map(drop)
     }
 
     /// Returns the agents that have a tunnel to any running gateway of a shared store, as of a second ago.
     pub async fn connected_to_any_gateway(self) -> Result<BTreeSet<AgentId>> {
-        Ok(self.connected_processes().await?.into_iter().map(|(agent, _)| agent).collect())
+        Ok(self
+            .connected_processes()
+            .await?
+            .into_iter()
+            .map(|(agent, _)| agent)
+            .collect())
     }
 
     /// Like [`Self::connected_to_any_gateway`], but with the boot ID of each process.
@@ -191,7 +244,12 @@ impl AgentRepository<'_> {
             .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
             .fetch_all(self.db, |row| row.text("connected_agents"))
             .await?;
-        let entries = lists.iter().flat_map(|list| list.split(' ')).filter_map(|entry| entry.split_once('@'));
-        Ok(entries.filter_map(|(agent, boot_id)| agent.parse().ok().zip(boot_id.parse().ok())).collect())
+        let entries = lists
+            .iter()
+            .flat_map(|list| list.split(' '))
+            .filter_map(|entry| entry.split_once('@'));
+        Ok(entries
+            .filter_map(|(agent, boot_id)| agent.parse().ok().zip(boot_id.parse().ok()))
+            .collect())
     }
 }

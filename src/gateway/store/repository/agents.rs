@@ -12,14 +12,15 @@ use super::{
     revocations,
 };
 use crate::{
-    AgentHistory, AgentRecord, AgentRevocation, AgentState, Approval, Credential, Result, Revocation,
-    Updated,
+    AgentHistory, AgentRecord, AgentRevocation, AgentState, Approval, Credential, Result,
+    Revocation, Updated,
     clock::{now_ms, now_s},
     db::{Database, DbRow, ListCache, Transaction, not_found, sql},
 };
 
 /// Selects the agents of groups that have not been deleted.
-const SELECT: &str = "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL";
+const SELECT: &str =
+    "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL";
 const REVOKE: &str = "revoke an agent";
 
 /// Repository returned by [`Store::agents`](crate::Store::agents).
@@ -33,7 +34,9 @@ impl AgentRepository<'_> {
     /// Returns an agent, even a revoked one. A revocation that only the journal has counts too.
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
         let query = sql("read an agent record", "SELECT * FROM agents WHERE id = $1").bind(id);
-        let Some(mut agent) = query.fetch_optional(self.db, agent_from_row).await? else { return Ok(None) };
+        let Some(mut agent) = query.fetch_optional(self.db, agent_from_row).await? else {
+            return Ok(None);
+        };
         if !agent.is_revoked() && self.db.journal().contains(&Credential::Agent(id)) {
             agent.state = AgentState::Revoked { at_s: now_s() };
         }
@@ -42,14 +45,22 @@ impl AgentRepository<'_> {
 
     /// Lists the agents of all existing groups in order of enrollment, including revoked agents.
     pub async fn list(self) -> Result<Arc<[AgentRecord]>> {
-        let query = sql("list agents", format!("{SELECT} ORDER BY a.enrolled_s, a.id"));
-        self.cache.get_or_load(self.db, query.fetch_all(self.db, agent_from_row)).await
+        let query = sql(
+            "list agents",
+            format!("{SELECT} ORDER BY a.enrolled_s, a.id"),
+        );
+        self.cache
+            .get_or_load(self.db, query.fetch_all(self.db, agent_from_row))
+            .await
     }
 
     /// Lists one group's agents in order of enrollment, including revoked agents.
     pub async fn list_in_group(self, group: GroupId) -> Result<Vec<AgentRecord>> {
         let text = format!("{SELECT} WHERE a.group_id = $1 ORDER BY a.enrolled_s, a.id");
-        sql("list agents", text).bind(group).fetch_all(self.db, agent_from_row).await
+        sql("list agents", text)
+            .bind(group)
+            .fetch_all(self.db, agent_from_row)
+            .await
     }
 
     /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is revoked,
@@ -78,11 +89,14 @@ impl AgentRepository<'_> {
     /// Lets an agent that awaits approval continue as if it had never needed one. Unlike [`Self::approve`],
     /// this does not admit it to the gateway's relay, which only an admin may do.
     pub async fn waive_approval(self, id: AgentId) -> Result<()> {
-        sql("admit an agent", "UPDATE agents SET approved_s = NULL WHERE id = $1 AND approved_s = 0")
-            .bind(id)
-            .execute(self.db)
-            .await
-            .map(drop)
+        sql(
+            "admit an agent",
+            "UPDATE agents SET approved_s = NULL WHERE id = $1 AND approved_s = 0",
+        )
+        .bind(id)
+        .execute(self.db)
+        .await
+        .map(drop)
     }
 
     /// Approves an agent, which lets it finish enrolling and join through the gateway's relay. Returns `false`
@@ -104,15 +118,29 @@ impl AgentRepository<'_> {
     /// # Errors
     ///
     /// Fails if the agent does not exist, the result is invalid, or the database operation fails.
-    pub async fn update_metadata(self, id: AgentId, update: &MetadataUpdate) -> Result<Updated<Metadata>> {
+    pub async fn update_metadata(
+        self,
+        id: AgentId,
+        update: &MetadataUpdate,
+    ) -> Result<Updated<Metadata>> {
         let op = "update an agent";
         let mut tx = self.db.begin(op).await?;
         let query = sql(op, "SELECT * FROM agents WHERE id = $1").bind(id);
-        let old =
-            query.fetch_optional(&mut tx, metadata_from_row).await?.ok_or_else(|| not_found("agent", id));
-        let checked = old.and_then(|old| Ok(Updated { new: old.updated(update)?, old }));
+        let old = query
+            .fetch_optional(&mut tx, metadata_from_row)
+            .await?
+            .ok_or_else(|| not_found("agent", id));
+        let checked = old.and_then(|old| {
+            Ok(Updated {
+                new: old.updated(update)?,
+                old,
+            })
+        });
         let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
-        let query = sql(op, format!("UPDATE agents SET {SET_METADATA} WHERE id = $4"));
+        let query = sql(
+            op,
+            format!("UPDATE agents SET {SET_METADATA} WHERE id = $4"),
+        );
         query.bind_metadata(&new).bind(id).execute(&mut tx).await?;
         tx.commit().await?;
         Ok(Updated { old, new })
@@ -120,12 +148,15 @@ impl AgentRepository<'_> {
 
     /// Sets the name that an agent reports.
     pub async fn rename(self, id: AgentId, name: &Name) -> Result<()> {
-        sql("rename an agent", "UPDATE agents SET name = $2 WHERE id = $1")
-            .bind(id)
-            .bind(name)
-            .execute(self.db)
-            .await
-            .map(drop)
+        sql(
+            "rename an agent",
+            "UPDATE agents SET name = $2 WHERE id = $1",
+        )
+        .bind(id)
+        .bind(name)
+        .execute(self.db)
+        .await
+        .map(drop)
     }
 
     /// Sets the address at which the other agents of the group reach this one.
@@ -143,18 +174,24 @@ impl AgentRepository<'_> {
 
     /// Records which site key an agent has proven to have.
     pub async fn set_proven_site_key(self, id: AgentId, key: &str) -> Result<()> {
-        let query = sql("record a site key", "UPDATE agents SET proven_site_key = $2 WHERE id = $1");
+        let query = sql(
+            "record a site key",
+            "UPDATE agents SET proven_site_key = $2 WHERE id = $1",
+        );
         query.bind(id).bind(key).execute(self.db).await.map(drop)
     }
 
     /// Sets the Warren version that an agent reported when its tunnel connected.
     pub async fn set_version(self, id: AgentId, version: &str) -> Result<()> {
-        sql("record an agent's version", "UPDATE agents SET version = $2 WHERE id = $1 AND version <> $2")
-            .bind(id)
-            .bind(version)
-            .execute(self.db)
-            .await
-            .map(drop)
+        sql(
+            "record an agent's version",
+            "UPDATE agents SET version = $2 WHERE id = $1 AND version <> $2",
+        )
+        .bind(id)
+        .bind(version)
+        .execute(self.db)
+        .await
+        .map(drop)
     }
 
     /// Revokes an agent permanently, and releases its unused claim to bootstrap its group. Returns `false`
@@ -166,8 +203,10 @@ impl AgentRepository<'_> {
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
         let query = sql(REVOKE, "SELECT * FROM agents WHERE id = $1").bind(id);
-        let agent =
-            query.fetch_optional(&mut tx, agent_from_row).await?.ok_or_else(|| not_found("agent", id));
+        let agent = query
+            .fetch_optional(&mut tx, agent_from_row)
+            .await?
+            .ok_or_else(|| not_found("agent", id));
         let (mut tx, agent) = tx.continue_if_ok(agent).await?;
         if mark_revoked_permanently(&mut tx, id, now_s).await? {
             record_revocation(&mut tx, id).await?;
@@ -185,7 +224,11 @@ impl AgentRepository<'_> {
             let number = row.number("number")?;
             let group = row.parse("group_id")?;
             let agent = row.parse("agent")?;
-            Ok(AgentRevocation { number, group, agent })
+            Ok(AgentRevocation {
+                number,
+                group,
+                agent,
+            })
         };
         sql(
             "list revocations",
@@ -204,28 +247,41 @@ pub(super) async fn record_revocation(tx: &mut Transaction, id: AgentId) -> Resu
 }
 
 /// Like [`mark_revoked`], but also changes an agent that was swept, which could enroll again by itself.
-pub(super) async fn mark_revoked_permanently(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
+pub(super) async fn mark_revoked_permanently(
+    tx: &mut Transaction,
+    id: AgentId,
+    now_s: u64,
+) -> Result<bool> {
     let was_active = mark_revoked(tx, id, now_s).await?;
-    let update = sql(REVOKE, "UPDATE agents SET swept = 0 WHERE id = $1 AND swept = 1");
+    let update = sql(
+        REVOKE,
+        "UPDATE agents SET swept = 0 WHERE id = $1 AND swept = 1",
+    );
     let was_swept = update.bind(id).execute(tx).await? > 0;
     Ok(was_active || was_swept)
 }
 
 /// Marks an agent as revoked. Returns `false` if it is unknown or already revoked.
 pub(super) async fn mark_revoked(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
-    let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
-        .bind(now_s)
-        .bind(id)
-        .execute(&mut *tx)
-        .await?;
+    let revoked = sql(
+        REVOKE,
+        "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL",
+    )
+    .bind(now_s)
+    .bind(id)
+    .execute(&mut *tx)
+    .await?;
     if revoked == 0 {
         return Ok(false);
     }
-    sql(REVOKE, "INSERT INTO revocations (agent, at_s) VALUES ($1, $2)")
-        .bind(id)
-        .bind(now_s)
-        .execute(&mut *tx)
-        .await?;
+    sql(
+        REVOKE,
+        "INSERT INTO revocations (agent, at_s) VALUES ($1, $2)",
+    )
+    .bind(id)
+    .bind(now_s)
+    .execute(&mut *tx)
+    .await?;
     Ok(true)
 }
 

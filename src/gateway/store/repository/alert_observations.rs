@@ -18,8 +18,10 @@ impl ObservationRepository<'_> {
     pub async fn save(self, gateway: GatewayId, created_ms: u64, observations: &str) -> Result<()> {
         let text = "INSERT INTO gateway_observations (gateway, created_ms, observations) VALUES ($1, $2, $3) \
                     ON CONFLICT (gateway) DO UPDATE SET created_ms = excluded.created_ms, observations = excluded.observations";
-        let statement =
-            sql("save a gateway's health report", text).bind(gateway).bind(created_ms).bind(observations);
+        let statement = sql("save a gateway's health report", text)
+            .bind(gateway)
+            .bind(created_ms)
+            .bind(observations);
         statement.execute(self.db).await.map(drop)
     }
 
@@ -29,7 +31,9 @@ impl ObservationRepository<'_> {
             "read a gateway's health report",
             "SELECT observations FROM gateway_observations WHERE gateway = $1",
         );
-        read.bind(gateway).fetch_optional(self.db, |row| row.text("observations")).await
+        read.bind(gateway)
+            .fetch_optional(self.db, |row| row.text("observations"))
+            .await
     }
 
     /// Lists the live gateways by ID, with the time of their latest observations.
@@ -39,8 +43,8 @@ impl ObservationRepository<'_> {
              WHERE g.last_seen_s >= {} - $1 ORDER BY g.id",
             self.db.unix_time_sql()
         );
-        let list =
-            sql("list the health reports from gateways", text).bind(GatewayRecord::MAX_HEARTBEAT_AGE_S);
+        let list = sql("list the health reports from gateways", text)
+            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S);
         list.fetch_all(self.db, |row| {
             Ok(ObservationSummary {
                 gateway: row.parse("id")?,

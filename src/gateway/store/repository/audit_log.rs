@@ -33,7 +33,9 @@ impl AuditLogRepository<'_> {
     /// Appends an entry.
     pub async fn append(self, entry: &AuditRecord) -> Result<()> {
         match split_changes(&entry.changes).as_slice() {
-            [changes] => insert_row(self.db, entry, &entry.subject, changes).await.map(drop),
+            [changes] => insert_row(self.db, entry, &entry.subject, changes)
+                .await
+                .map(drop),
             _ => self.replace(&[], entry).await,
         }
     }
@@ -42,7 +44,10 @@ impl AuditLogRepository<'_> {
     pub(crate) async fn replace(self, numbers: &[u64], entry: &AuditRecord) -> Result<()> {
         let mut tx = self.db.begin(APPEND).await?;
         for number in numbers {
-            sql(APPEND, "DELETE FROM audit WHERE number = $1").bind(*number).execute(&mut tx).await?;
+            sql(APPEND, "DELETE FROM audit WHERE number = $1")
+                .bind(*number)
+                .execute(&mut tx)
+                .await?;
         }
         insert(&mut tx, entry).await?;
         tx.commit().await
@@ -58,7 +63,9 @@ impl AuditLogRepository<'_> {
         };
         match &filter.scope {
             Scope::All => {}
-            Scope::Customer(customer) => add_condition("customer = ?", customer.id.to_string().into()),
+            Scope::Customer(customer) => {
+                add_condition("customer = ?", customer.id.to_string().into())
+            }
             Scope::Group(group) => add_condition("group_id = ?", group.id.to_string().into()),
         }
         if filter.since_ms > 0 {
@@ -80,17 +87,25 @@ impl AuditLogRepository<'_> {
             add_condition("(actor = ? OR actor_id = ?)", actor.as_str().into());
         }
         if let Some(action) = &filter.action {
-            add_condition("action || '.' LIKE ? ESCAPE '!'", format!("{}.%", escape_like(action)).into());
+            add_condition(
+                "action || '.' LIKE ? ESCAPE '!'",
+                format!("{}.%", escape_like(action)).into(),
+            );
         }
         if filter.failed {
             add_condition("outcome <> ?", "ok".into());
         }
         add_condition("?", filter.limit.into());
         let limit = conditions.pop().unwrap_or_default();
-        let text = format!("{SELECT} WHERE {} ORDER BY number DESC LIMIT {limit}", conditions.join(" AND "));
+        let text = format!(
+            "{SELECT} WHERE {} ORDER BY number DESC LIMIT {limit}",
+            conditions.join(" AND ")
+        );
         let statement = values
             .into_iter()
-            .fold(sql("list audit log entries", text), |statement, value| statement.bind(value));
+            .fold(sql("list audit log entries", text), |statement, value| {
+                statement.bind(value)
+            });
         statement.fetch_all(self.db, entry_from_row).await
     }
 
@@ -98,11 +113,14 @@ impl AuditLogRepository<'_> {
     /// 0.
     pub async fn delete_expired(self, before_ms: u64) -> Result<u64> {
         let oldest = "SELECT number FROM audit WHERE at_ms < $1 ORDER BY at_ms LIMIT $2";
-        sql("delete expired audit log entries", format!("DELETE FROM audit WHERE number IN ({oldest})"))
-            .bind(before_ms)
-            .bind(DELETE_BATCH_SIZE)
-            .execute(self.db)
-            .await
+        sql(
+            "delete expired audit log entries",
+            format!("DELETE FROM audit WHERE number IN ({oldest})"),
+        )
+        .bind(before_ms)
+        .bind(DELETE_BATCH_SIZE)
+        .execute(self.db)
+        .await
     }
 
     /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the most and deletes a
@@ -110,8 +128,11 @@ impl AuditLogRepository<'_> {
     /// until that is 0.
     pub async fn evict_over_limit(self, max_entries: u64) -> Result<u64> {
         let op = "evict audit log entries";
-        let count = sql(op, "SELECT count(*) AS entries FROM audit WHERE source > ''")
-            .fetch_optional(self.db, |row| row.number::<u64>("entries"));
+        let count = sql(
+            op,
+            "SELECT count(*) AS entries FROM audit WHERE source > ''",
+        )
+        .fetch_optional(self.db, |row| row.number::<u64>("entries"));
         let excess = count.await?.unwrap_or_default().saturating_sub(max_entries);
         if excess == 0 {
             return Ok(0);
@@ -132,7 +153,9 @@ impl AuditLogRepository<'_> {
 
 /// Escapes `text` for a `LIKE` pattern whose escape character is `!`.
 fn escape_like(text: &str) -> String {
-    text.replace('!', "!!").replace('%', "!%").replace('_', "!_")
+    text.replace('!', "!!")
+        .replace('%', "!%")
+        .replace('_', "!_")
 }
 
 /// Inserts an entry, as several rows if it has many changes. Returns their numbers.

@@ -44,25 +44,36 @@ impl CallerRepository<'_> {
     /// Lists callers by scope and name, including recently expired ones.
     pub async fn list(self) -> Result<Vec<CallerRecord>> {
         let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-        sql("list callers", format!("{SELECT} {order}")).fetch_all(self.db, caller_from_row).await
+        sql("list callers", format!("{SELECT} {order}"))
+            .fetch_all(self.db, caller_from_row)
+            .await
     }
 
     /// Returns the caller whose token has this hash, even if it has expired.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.token_hash = $1");
-        sql("find a caller", query).bind(token_hash).fetch_optional(self.db, caller_from_row).await
+        sql("find a caller", query)
+            .bind(token_hash)
+            .fetch_optional(self.db, caller_from_row)
+            .await
     }
 
     /// Lists the callers, in all scopes, whose ID or unqualified name is `text`.
     pub async fn list_by_id_or_name(self, text: &Name) -> Result<Vec<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.id = $1 OR u.name = $1 ORDER BY u.id");
-        sql("find callers", query).bind(text).fetch_all(self.db, caller_from_row).await
+        sql("find callers", query)
+            .bind(text)
+            .fetch_all(self.db, caller_from_row)
+            .await
     }
 
     /// Lists the callers with this name in all scopes.
     pub async fn list_by_name(self, name: &Name) -> Result<Vec<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.name = $1");
-        sql("find callers", query).bind(name).fetch_all(self.db, caller_from_row).await
+        sql("find callers", query)
+            .bind(name)
+            .fetch_all(self.db, caller_from_row)
+            .await
     }
 
     /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time and that its
@@ -114,14 +125,18 @@ impl CallerRepository<'_> {
     ///
     /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn delete(self, id: CallerId) -> Result<()> {
-        DedicatedPortRepository { db: self.db }.delete_caller(id).await.map(drop)
+        DedicatedPortRepository { db: self.db }
+            .delete_caller(id)
+            .await
+            .map(drop)
     }
 
     /// Deletes a caller whose token passes to another caller, and therefore is not revoked.
     pub async fn delete_for_rename(self, caller: &CallerRecord) -> Result<()> {
         let mut tx = self.db.begin("delete a caller").await?;
         if delete_row(&mut tx, caller.id).await?.is_some() {
-            let revocation = Revocation::new(Credential::Caller(caller.id), caller.expires_s, now_ms());
+            let revocation =
+                Revocation::new(Credential::Caller(caller.id), caller.expires_s, now_ms());
             revocations::record(&mut tx, [revocation]).await?;
         }
         tx.commit().await
@@ -129,10 +144,13 @@ impl CallerRepository<'_> {
 
     /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how many.
     pub async fn delete_expired(self, before_s: u64) -> Result<u64> {
-        sql("delete expired callers", "DELETE FROM callers WHERE expires_s < $1 AND dedicated_port IS NULL")
-            .bind(before_s)
-            .execute(self.db)
-            .await
+        sql(
+            "delete expired callers",
+            "DELETE FROM callers WHERE expires_s < $1 AND dedicated_port IS NULL",
+        )
+        .bind(before_s)
+        .execute(self.db)
+        .await
     }
 
     /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of which a user has
@@ -144,7 +162,9 @@ impl CallerRepository<'_> {
     ) -> Result<BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)>> {
         let mut valid = BTreeMap::new();
         for chunk in hashes.chunks(MAX_HASHES_PER_QUERY) {
-            let placeholders: Vec<_> = (2..chunk.len() + 2).map(|index| format!("${index}")).collect();
+            let placeholders: Vec<_> = (2..chunk.len() + 2)
+                .map(|index| format!("${index}"))
+                .collect();
             let placeholders = placeholders.join(", ");
             let query = format!(
                 "SELECT token_hash, allowed_resources, expires_s FROM callers WHERE token_hash IN ({placeholders}) AND (expires_s IS NULL OR expires_s > $1) \
@@ -156,8 +176,11 @@ impl CallerRepository<'_> {
                  WHERE s.token_hash IN ({placeholders}) AND s.expires_s > $1 AND (u.sso_subject IS NOT NULL \
                  OR s.parent_hash = u.token_hash OR (s.parent_hash = u.previous_token_hash AND u.previous_expires_s > $1))"
             );
-            let query =
-                chunk.iter().fold(sql("check tokens", query).bind(now_s), |query, hash| query.bind(hash));
+            let query = chunk
+                .iter()
+                .fold(sql("check tokens", query).bind(now_s), |query, hash| {
+                    query.bind(hash)
+                });
             valid.extend(
                 query
                     .fetch_all(self.db, |row| {
@@ -169,7 +192,12 @@ impl CallerRepository<'_> {
                     .await?,
             );
         }
-        valid.retain(|hash, _| !self.db.journal().is_revoked(&Credential::Token(*hash), now_s));
+        valid.retain(|hash, _| {
+            !self
+                .db
+                .journal()
+                .is_revoked(&Credential::Token(*hash), now_s)
+        });
         Ok(valid)
     }
 }
@@ -181,39 +209,69 @@ async fn fetch(tx: &mut Transaction, id: CallerId) -> Result<Option<CallerRecord
 
 /// Runs `update`, and records what it takes away from the caller.
 async fn commit_update(mut tx: Transaction, id: CallerId, update: Statement) -> Result<()> {
-    let before = fetch(&mut tx, id).await?.ok_or_else(|| not_found("caller", id));
+    let before = fetch(&mut tx, id)
+        .await?
+        .ok_or_else(|| not_found("caller", id));
     let (mut tx, before) = tx.continue_if_ok(before).await?;
     update.execute(&mut tx).await?;
     let after = fetch(&mut tx, id).await?;
-    revocations::record(&mut tx, Revocation::of_caller(&before, after.as_ref(), now_ms())).await?;
+    revocations::record(
+        &mut tx,
+        Revocation::of_caller(&before, after.as_ref(), now_ms()),
+    )
+    .await?;
     tx.commit().await
 }
 
 /// Deletes and revokes the callers of the customer or group with this ID. Does not release their ports.
 pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Result<()> {
     let op = "delete callers";
-    let query = sql(op, format!("{SELECT} WHERE u.customer = $1 OR u.group_id = $1"));
-    let callers = query.bind(scope_id).fetch_all(&mut *tx, caller_from_row).await?;
+    let query = sql(
+        op,
+        format!("{SELECT} WHERE u.customer = $1 OR u.group_id = $1"),
+    );
+    let callers = query
+        .bind(scope_id)
+        .fetch_all(&mut *tx, caller_from_row)
+        .await?;
     for caller in &callers {
         revocations::record(tx, Revocation::of_caller(caller, None, now_ms())).await?;
     }
-    let delete = sql(op, "DELETE FROM callers WHERE customer = $1 OR group_id = $1");
+    let delete = sql(
+        op,
+        "DELETE FROM callers WHERE customer = $1 OR group_id = $1",
+    );
     delete.bind(scope_id).execute(tx).await.map(drop)
 }
 
 /// Deletes a caller without recording a revocation. Returns the released ports, or `None` if it does not exist.
-pub(super) async fn delete_row(tx: &mut Transaction, id: CallerId) -> Result<Option<Vec<PortRecord>>> {
-    if sql("delete a caller", "DELETE FROM callers WHERE id = $1").bind(id).execute(&mut *tx).await? == 0 {
+pub(super) async fn delete_row(
+    tx: &mut Transaction,
+    id: CallerId,
+) -> Result<Option<Vec<PortRecord>>> {
+    if sql("delete a caller", "DELETE FROM callers WHERE id = $1")
+        .bind(id)
+        .execute(&mut *tx)
+        .await?
+        == 0
+    {
         return Ok(None);
     }
     dedicated_ports::release_all_of(tx, id).await.map(Some)
 }
 
 /// Leaves the caller that has this token without a token or ports, until it is rotated. Returns its ID.
-pub(super) async fn discard_token(tx: &mut Transaction, hash: [u8; 32]) -> Result<Option<CallerId>> {
+pub(super) async fn discard_token(
+    tx: &mut Transaction,
+    hash: [u8; 32],
+) -> Result<Option<CallerId>> {
     let text = "UPDATE callers SET token_hash = $2, scram_verifier = NULL WHERE token_hash = $1 RETURNING id";
-    let update = sql("revoke a caller's token", text).bind(&hash).bind(&revocations::unusable_hash());
-    let id = update.fetch_optional(&mut *tx, |row| row.parse("id")).await?;
+    let update = sql("revoke a caller's token", text)
+        .bind(&hash)
+        .bind(&revocations::unusable_hash());
+    let id = update
+        .fetch_optional(&mut *tx, |row| row.parse("id"))
+        .await?;
     if let Some(id) = id {
         dedicated_ports::release_all_of(tx, id).await?;
     }
@@ -221,20 +279,41 @@ pub(super) async fn discard_token(tx: &mut Transaction, hash: [u8; 32]) -> Resul
 }
 
 /// Removes the grants that `grant` includes, with their dedicated ports. Returns whether there were any.
-pub(super) async fn remove_grant(tx: &mut Transaction, id: CallerId, grant: &ResourceGrant) -> Result<bool> {
-    let Some(before) = fetch(tx, id).await? else { return Ok(false) };
+pub(super) async fn remove_grant(
+    tx: &mut Transaction,
+    id: CallerId,
+    grant: &ResourceGrant,
+) -> Result<bool> {
+    let Some(before) = fetch(tx, id).await? else {
+        return Ok(false);
+    };
     let mut after = before.clone();
     after.allow.retain(|held| !grant.includes(held));
-    Ok(after != before && dedicated_ports::replace_caller(tx, &before, &after).await?.is_some())
+    Ok(after != before
+        && dedicated_ports::replace_caller(tx, &before, &after)
+            .await?
+            .is_some())
 }
 
 /// Makes a caller expire by `expires_s`. Returns whether that is earlier than before.
-pub(super) async fn limit_lifetime(tx: &mut Transaction, id: CallerId, expires_s: u64) -> Result<bool> {
-    let Some(before) = fetch(tx, id).await?.filter(|caller| !caller.is_expired(expires_s)) else {
+pub(super) async fn limit_lifetime(
+    tx: &mut Transaction,
+    id: CallerId,
+    expires_s: u64,
+) -> Result<bool> {
+    let Some(before) = fetch(tx, id)
+        .await?
+        .filter(|caller| !caller.is_expired(expires_s))
+    else {
         return Ok(false);
     };
-    let after = CallerRecord { expires_s: Some(expires_s), ..before.clone() };
-    Ok(dedicated_ports::replace_caller(tx, &before, &after).await?.is_some())
+    let after = CallerRecord {
+        expires_s: Some(expires_s),
+        ..before.clone()
+    };
+    Ok(dedicated_ports::replace_caller(tx, &before, &after)
+        .await?
+        .is_some())
 }
 
 async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
@@ -243,7 +322,10 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
         revocations::reject_revoked_token(tx, caller.token_hash).await?;
     }
     let (customer, group) = users::scope_columns(&caller.scope);
-    let owner_id = group.clone().or_else(|| customer.clone()).unwrap_or_default();
+    let owner_id = group
+        .clone()
+        .or_else(|| customer.clone())
+        .unwrap_or_default();
     // An expired caller gives up its name.
     let replaced = sql(
         op,
@@ -278,19 +360,32 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
         .execute(&mut *tx)
         .await;
     if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
-        return Err(not_found("customer or group", caller.scope.label().unwrap_or_default()));
+        return Err(not_found(
+            "customer or group",
+            caller.scope.label().unwrap_or_default(),
+        ));
     }
     Ok(())
 }
 
 fn encode_grants(grants: &[ResourceGrant]) -> String {
-    grants.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+    grants
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn grants_from_row(row: &DbRow) -> Result<Vec<ResourceGrant>> {
     let grants = row.text("allowed_resources")?;
-    let corrupt = |grant: &str| StoreError::Corrupt { what: "allowed_resources", found: grant.to_owned() };
-    grants.lines().map(|grant| grant.parse().map_err(|()| corrupt(grant))).collect()
+    let corrupt = |grant: &str| StoreError::Corrupt {
+        what: "allowed_resources",
+        found: grant.to_owned(),
+    };
+    grants
+        .lines()
+        .map(|grant| grant.parse().map_err(|()| corrupt(grant)))
+        .collect()
 }
 
 fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {

@@ -18,9 +18,12 @@ pub struct ChangeFeed<'a> {
 impl ChangeFeed<'_> {
     /// Returns a counter that increases with every change.
     pub async fn counter(self) -> Result<u64> {
-        let number = sql("check the store for changes", "SELECT number FROM change_counter")
-            .fetch_optional(self.db, |row| row.number("number"))
-            .await?;
+        let number = sql(
+            "check the store for changes",
+            "SELECT number FROM change_counter",
+        )
+        .fetch_optional(self.db, |row| row.number("number"))
+        .await?;
         Ok(number.unwrap_or_default())
     }
 
@@ -30,7 +33,10 @@ impl ChangeFeed<'_> {
             "check the store for changes",
             "SELECT number - group_state_changes AS number FROM change_counter",
         );
-        Ok(query.fetch_optional(self.db, |row| row.number("number")).await?.unwrap_or_default())
+        Ok(query
+            .fetch_optional(self.db, |row| row.number("number"))
+            .await?
+            .unwrap_or_default())
     }
 
     /// Subscribes to change notifications from other gateways. Notifications can be lost, so poll

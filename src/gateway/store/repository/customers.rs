@@ -46,18 +46,36 @@ impl CustomerRepository<'_> {
     ///
     /// Fails if the customer does not exist, the result is invalid, the external ID is in use, or the database
     /// operation fails.
-    pub async fn update(self, id: CustomerId, update: &MetadataUpdate) -> Result<Updated<CustomerRecord>> {
+    pub async fn update(
+        self,
+        id: CustomerId,
+        update: &MetadataUpdate,
+    ) -> Result<Updated<CustomerRecord>> {
         let op = "update a customer";
         let mut tx = self.db.begin(op).await?;
         let checked = async {
-            let old = fetch(&mut tx, id).await?.ok_or_else(|| not_found("customer", id))?;
-            let new = CustomerRecord { metadata: old.metadata.updated(update)?, ..old.clone() };
-            check_external_id(&mut tx, &new).await.map(|()| Updated { old, new })
+            let old = fetch(&mut tx, id)
+                .await?
+                .ok_or_else(|| not_found("customer", id))?;
+            let new = CustomerRecord {
+                metadata: old.metadata.updated(update)?,
+                ..old.clone()
+            };
+            check_external_id(&mut tx, &new)
+                .await
+                .map(|()| Updated { old, new })
         }
         .await;
         let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
-        let query = sql(op, format!("UPDATE customers SET {SET_METADATA} WHERE id = $4"));
-        query.bind_metadata(&new.metadata).bind(id).execute(&mut tx).await?;
+        let query = sql(
+            op,
+            format!("UPDATE customers SET {SET_METADATA} WHERE id = $4"),
+        );
+        query
+            .bind_metadata(&new.metadata)
+            .bind(id)
+            .execute(&mut tx)
+            .await?;
         tx.commit().await?;
         Ok(Updated { old, new })
     }
@@ -67,10 +85,16 @@ impl CustomerRepository<'_> {
     /// # Errors
     ///
     /// Fails if the customer does not exist, or the database operation fails.
-    pub async fn update_quotas(self, id: CustomerId, update: &Quotas) -> Result<Updated<CustomerRecord>> {
+    pub async fn update_quotas(
+        self,
+        id: CustomerId,
+        update: &Quotas,
+    ) -> Result<Updated<CustomerRecord>> {
         let op = "update a customer's quotas";
         let mut tx = self.db.begin(op).await?;
-        let old = fetch(&mut tx, id).await?.ok_or_else(|| not_found("customer", id));
+        let old = fetch(&mut tx, id)
+            .await?
+            .ok_or_else(|| not_found("customer", id));
         let (mut tx, old) = tx.continue_if_ok(old).await?;
         let mut new = old.clone();
         new.quotas.0.extend(&update.0);
@@ -88,7 +112,9 @@ impl CustomerRepository<'_> {
     /// Lists the customers that have quotas of their own.
     pub async fn list_with_quotas(self) -> Result<Vec<CustomerRecord>> {
         let select = "SELECT * FROM customers WHERE deleted_s IS NULL AND quotas <> '{}'";
-        sql("list quotas", select).fetch_all(self.db, customer_from_row).await
+        sql("list quotas", select)
+            .fetch_all(self.db, customer_from_row)
+            .await
     }
 
     /// Returns a customer, unless it has been deleted.
@@ -98,9 +124,12 @@ impl CustomerRepository<'_> {
 
     /// Lists customers by name.
     pub async fn list(self) -> Result<Vec<CustomerRecord>> {
-        sql("list customers", "SELECT * FROM customers WHERE deleted_s IS NULL ORDER BY name")
-            .fetch_all(self.db, customer_from_row)
-            .await
+        sql(
+            "list customers",
+            "SELECT * FROM customers WHERE deleted_s IS NULL ORDER BY name",
+        )
+        .fetch_all(self.db, customer_from_row)
+        .await
     }
 
     /// Deletes a customer with its users, callers and webhooks.
@@ -134,7 +163,9 @@ impl CustomerRepository<'_> {
         let existing = fetch(&mut tx, id).await?;
         tx.rollback().await?;
         Err(match existing {
-            Some(customer) => StoreError::CustomerInUse { name: customer.name.to_string() },
+            Some(customer) => StoreError::CustomerInUse {
+                name: customer.name.to_string(),
+            },
             None => not_found("customer", id),
         })
     }
@@ -146,15 +177,23 @@ async fn check_external_id(tx: &mut Transaction, customer: &CustomerRecord) -> R
         "check an external ID",
         "SELECT name FROM customers WHERE external_id = $1 AND external_id <> '' AND name <> $2 AND deleted_s IS NULL",
     );
-    let holders = holders.bind(customer.metadata.external_id.as_str()).bind(&customer.name);
+    let holders = holders
+        .bind(customer.metadata.external_id.as_str())
+        .bind(&customer.name);
     ensure_external_id_is_free(tx, "customer", holders).await
 }
 
-async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
-    sql("read a customer", "SELECT * FROM customers WHERE id = $1 AND deleted_s IS NULL")
-        .bind(id)
-        .fetch_optional(executor, customer_from_row)
-        .await
+async fn fetch(
+    executor: impl Into<SqlExecutor<'_>>,
+    id: CustomerId,
+) -> Result<Option<CustomerRecord>> {
+    sql(
+        "read a customer",
+        "SELECT * FROM customers WHERE id = $1 AND deleted_s IS NULL",
+    )
+    .bind(id)
+    .fetch_optional(executor, customer_from_row)
+    .await
 }
 
 fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
@@ -168,5 +207,8 @@ fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
 }
 
 fn corrupt_quotas(error: serde_json::Error) -> StoreError {
-    StoreError::Corrupt { what: "quotas", found: error.to_string() }
+    StoreError::Corrupt {
+        what: "quotas",
+        found: error.to_string(),
+    }
 }

@@ -7,8 +7,8 @@ use super::{
     groups, registration_tokens,
 };
 use crate::{
-    Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError,
-    TokenState,
+    Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result,
+    StoreError, TokenState,
     db::{DbRow, Transaction, sql},
 };
 
@@ -19,8 +19,16 @@ const MAX_PENDING_APPROVALS: u32 = 1_000;
 impl AgentRepository<'_> {
     /// Returns whether an agent with this key has enrolled in the group.
     pub async fn is_enrolled(self, agent: &NewAgent) -> Result<bool> {
-        let query = sql(OPERATION, "SELECT id FROM agents WHERE group_id = $1 AND key_hash = $2");
-        Ok(!query.bind(agent.group).bind(&agent.key_hash).fetch_rows(self.db).await?.is_empty())
+        let query = sql(
+            OPERATION,
+            "SELECT id FROM agents WHERE group_id = $1 AND key_hash = $2",
+        );
+        Ok(!query
+            .bind(agent.group)
+            .bind(&agent.key_hash)
+            .fetch_rows(self.db)
+            .await?
+            .is_empty())
     }
 
     /// Atomically consumes one use of `token` and records the agent.
@@ -65,7 +73,9 @@ impl AgentRepository<'_> {
         let existing = find_by_key(&mut tx, agent).await?;
         let enrolled = match (group, existing) {
             (None, _) => Err(EnrollRejection::GroupDeleted),
-            (Some(group), Some(existing)) => reenroll(&mut tx, existing, group, account, now_s).await?,
+            (Some(group), Some(existing)) => {
+                reenroll(&mut tx, existing, group, account, now_s).await?
+            }
             (Some(group), None) => {
                 sql(
                     OPERATION,
@@ -102,8 +112,9 @@ async fn enroll_in_transaction(
     token: TokenId,
     now_s: u64,
 ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
-    let Some(record) =
-        registration_tokens::fetch(&mut *tx, token).await?.filter(|token| token.group == agent.group)
+    let Some(record) = registration_tokens::fetch(&mut *tx, token)
+        .await?
+        .filter(|token| token.group == agent.group)
     else {
         return Ok(Err(EnrollRejection::UnknownToken));
     };
@@ -111,11 +122,14 @@ async fn enroll_in_transaction(
         return Ok(Err(EnrollRejection::GroupDeleted));
     };
     let mut state = record.state(group.generation, now_s);
-    if state != TokenState::Rotated && tx.journal().contains(&Credential::RegistrationToken(token)) {
+    if state != TokenState::Rotated && tx.journal().contains(&Credential::RegistrationToken(token))
+    {
         state = TokenState::Revoked;
     }
     let existing = find_by_key(tx, agent).await?;
-    let pending = existing.as_ref().filter(|existing| existing.is_in_approval_flow(token));
+    let pending = existing
+        .as_ref()
+        .filter(|existing| existing.is_in_approval_flow(token));
     match (state, pending) {
         // This key was approved, so the state of the token no longer matters.
         (_, Some(pending)) if pending.approval != Approval::Pending => {}
@@ -130,7 +144,9 @@ async fn enroll_in_transaction(
     if state == TokenState::Exhausted {
         return Ok(Err(EnrollRejection::Exhausted));
     }
-    if record.require_approval && count_pending_approvals(tx, agent.group).await? >= MAX_PENDING_APPROVALS {
+    if record.require_approval
+        && count_pending_approvals(tx, agent.group).await? >= MAX_PENDING_APPROVALS
+    {
         return Ok(Err(EnrollRejection::TooManyPending(MAX_PENDING_APPROVALS)));
     }
     // The statement checks the limit again, so it holds at any isolation level.
@@ -180,7 +196,13 @@ async fn reenroll(
     credential: &str,
     now_s: u64,
 ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
-    let ExistingAgent { id, revoked, cloned, approval, .. } = existing;
+    let ExistingAgent {
+        id,
+        revoked,
+        cloned,
+        approval,
+        ..
+    } = existing;
     let awaits_approval = approval == Approval::Pending;
     if revoked {
         return Ok(Err(EnrollRejection::AgentRevoked));
@@ -189,14 +211,22 @@ async fn reenroll(
         return Ok(Err(EnrollRejection::AgentCloned(id)));
     }
     if !awaits_approval {
-        sql(OPERATION, "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3")
-            .bind(credential)
-            .bind(now_s)
-            .bind(id)
-            .execute(&mut *tx)
-            .await?;
+        sql(
+            OPERATION,
+            "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3",
+        )
+        .bind(credential)
+        .bind(now_s)
+        .bind(id)
+        .execute(&mut *tx)
+        .await?;
     }
-    Ok(Ok(EnrollmentResult { agent: id, group, already_enrolled: true, awaits_approval }))
+    Ok(Ok(EnrollmentResult {
+        agent: id,
+        group,
+        already_enrolled: true,
+        awaits_approval,
+    }))
 }
 
 async fn count_pending_approvals(tx: &mut Transaction, group: GroupId) -> Result<u32> {
@@ -204,7 +234,10 @@ async fn count_pending_approvals(tx: &mut Transaction, group: GroupId) -> Result
         OPERATION,
         "SELECT count(*) AS count FROM agents WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
     );
-    let count = count.bind(group).fetch_optional(tx, |row| row.number("count")).await?;
+    let count = count
+        .bind(group)
+        .fetch_optional(tx, |row| row.number("count"))
+        .await?;
     Ok(count.unwrap_or_default())
 }
 
@@ -224,7 +257,10 @@ impl ExistingAgent {
     /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
     fn is_in_approval_flow(&self, token: TokenId) -> bool {
         let has_connected = self.last_credential != token.to_string();
-        self.token == Some(token) && self.approval != Approval::NotRequired && !has_connected && !self.revoked
+        self.token == Some(token)
+            && self.approval != Approval::NotRequired
+            && !has_connected
+            && !self.revoked
     }
 }
 
@@ -242,9 +278,12 @@ async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<Ex
             approval: approval_from_row(row)?,
         })
     };
-    sql(OPERATION, "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2")
-        .bind(agent.group)
-        .bind(&agent.key_hash)
-        .fetch_optional(tx, read)
-        .await
+    sql(
+        OPERATION,
+        "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2",
+    )
+    .bind(agent.group)
+    .bind(&agent.key_hash)
+    .fetch_optional(tx, read)
+    .await
 }

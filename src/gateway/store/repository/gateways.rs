@@ -42,7 +42,10 @@ impl GatewayRepository<'_> {
         }
         let mut tx = self.db.begin(op).await?;
         let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
-        sql(op, delete_stale).bind(RETENTION_S).execute(&mut tx).await?;
+        sql(op, delete_stale)
+            .bind(RETENTION_S)
+            .execute(&mut tx)
+            .await?;
         let query = format!(
             "INSERT INTO gateways (id, url, address, version, last_seen_s) VALUES ($1, $2, $3, $4, {now}) \
              ON CONFLICT (id) DO UPDATE SET url = excluded.url, address = excluded.address, \
@@ -55,7 +58,9 @@ impl GatewayRepository<'_> {
             .bind(gateway.version.as_str())
             .execute(&mut tx)
             .await?;
-        sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
+        sql(op, DELETE_ORPHANED_OBSERVATIONS)
+            .execute(&mut tx)
+            .await?;
         tx.commit_and_notify().await
     }
 
@@ -63,9 +68,14 @@ impl GatewayRepository<'_> {
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
         let op = "deregister a gateway";
         let mut tx = self.db.begin(op).await?;
-        let deleted = sql(op, "DELETE FROM gateways WHERE id = $1").bind(gateway).execute(&mut tx).await?;
+        let deleted = sql(op, "DELETE FROM gateways WHERE id = $1")
+            .bind(gateway)
+            .execute(&mut tx)
+            .await?;
         if deleted > 0 {
-            sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
+            sql(op, DELETE_ORPHANED_OBSERVATIONS)
+                .execute(&mut tx)
+                .await?;
         }
         tx.commit_and_notify_if(deleted > 0).await
     }
@@ -98,7 +108,9 @@ impl GatewayRepository<'_> {
             .bind(me)
             .bind(MAX_CONTACTS_AGE_S)
             .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
-            .fetch_all(self.db, |row| Ok(row.get::<Option<Vec<u8>>>("contacts")?.unwrap_or_default()))
+            .fetch_all(self.db, |row| {
+                Ok(row.get::<Option<Vec<u8>>>("contacts")?.unwrap_or_default())
+            })
             .await
     }
 
@@ -108,7 +120,9 @@ impl GatewayRepository<'_> {
         let text = format!(
             "SELECT id, url, address, version, {now} - last_seen_s AS silent_s FROM gateways ORDER BY id"
         );
-        sql("list gateways", text).fetch_all(self.db, gateway_from_row).await
+        sql("list gateways", text)
+            .fetch_all(self.db, gateway_from_row)
+            .await
     }
 }
 

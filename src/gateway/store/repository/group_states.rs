@@ -78,11 +78,17 @@ impl GroupStateRepository<'_> {
     /// Fails if the database operation fails, or the config is corrupt or from a later version.
     pub async fn load(self, group: GroupId, known: &Arc<SignedConfig>) -> Result<StoredGroup> {
         let mut connection = self.db.acquire(LOAD).await?;
-        match read_group(&connection.fetch_rows(&select_since(group, known.revision())).await?, known) {
+        match read_group(
+            &connection
+                .fetch_rows(&select_since(group, known.revision()))
+                .await?,
+            known,
+        ) {
             // The store has gone back in time.
-            Err(StoreError::Corrupt { .. }) if known.revision() > 0 => {
-                read_group(&connection.fetch_rows(&select_since(group, 0)).await?, &Arc::default())
-            }
+            Err(StoreError::Corrupt { .. }) if known.revision() > 0 => read_group(
+                &connection.fetch_rows(&select_since(group, 0)).await?,
+                &Arc::default(),
+            ),
             result => result,
         }
     }
@@ -93,14 +99,23 @@ impl GroupStateRepository<'_> {
     ///
     /// Fails like [`Self::load`].
     pub async fn load_allowing_cache(self, group: GroupId) -> Result<StoredGroup> {
-        read_group(&select_since(group, 0).fetch_rows(self.db).await?, &Arc::default())
+        read_group(
+            &select_since(group, 0).fetch_rows(self.db).await?,
+            &Arc::default(),
+        )
     }
 
     /// Returns a number for each group that has a row. It is different after every write, even across a restore.
     pub async fn list_changes(self) -> Result<BTreeMap<GroupId, u64>> {
-        let query = sql("list the changes of groups", "SELECT group_id, change_id FROM group_states");
-        let rows =
-            query.fetch_all(self.db, |row| Ok((row.parse("group_id")?, row.number("change_id")?))).await?;
+        let query = sql(
+            "list the changes of groups",
+            "SELECT group_id, change_id FROM group_states",
+        );
+        let rows = query
+            .fetch_all(self.db, |row| {
+                Ok((row.parse("group_id")?, row.number("change_id")?))
+            })
+            .await?;
         Ok(rows.into_iter().collect())
     }
 
@@ -117,7 +132,9 @@ impl GroupStateRepository<'_> {
         next: &SignedConfig,
         audit: Vec<AuditRecord>,
     ) -> Result<CommitOutcome> {
-        let Some(head) = next.head() else { return Ok(CommitOutcome::Conflict) };
+        let Some(head) = next.head() else {
+            return Ok(CommitOutcome::Conflict);
+        };
         let mut tx = self.db.begin(COMMIT).await?;
         let customer = ensure_row(&mut tx, group).await;
         let (mut tx, customer) = tx.continue_if_ok(customer).await?;
@@ -136,24 +153,35 @@ impl GroupStateRepository<'_> {
         }
         let taken = listeners::apply_change(&mut tx, group, base, next).await?;
         if !taken.is_empty() {
-            return tx.rollback().await.map(|()| CommitOutcome::AddressesTaken(taken));
+            return tx
+                .rollback()
+                .await
+                .map(|()| CommitOutcome::AddressesTaken(taken));
         }
         write_entries(&mut tx, group, base, next).await?;
         let mut has_released_ports = false;
         for setting in next.changed_settings(base) {
-            let Setting::Resource(name, new) = &setting else { continue };
+            let Setting::Resource(name, new) = &setting else {
+                continue;
+            };
             // A later resource of the same name must not inherit these.
             if new.is_none() {
                 resource_metadata::delete(&mut tx, group, name).await?;
             }
-            if base.resource_type(name).is_some_and(|old| next.resource_type(name) != Some(old)) {
-                has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
+            if base
+                .resource_type(name)
+                .is_some_and(|old| next.resource_type(name) != Some(old))
+            {
+                has_released_ports |=
+                    dedicated_ports::release_resource(&mut tx, group, name).await?;
             }
         }
         append_history(&mut tx, head, base, next).await?;
         let mut first = None;
         for entry in audit {
-            first.get_or_insert(audit_log::insert(&mut tx, &AuditRecord { customer, ..entry }).await?);
+            first.get_or_insert(
+                audit_log::insert(&mut tx, &AuditRecord { customer, ..entry }).await?,
+            );
         }
         finish(tx).await?;
         Ok(CommitOutcome::Committed {
@@ -174,7 +202,13 @@ impl GroupStateRepository<'_> {
         let (mut tx, _) = tx.continue_if_ok(exists).await?;
         let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3 \
                       WHERE group_id = $1 AND site_version = $4";
-        if sql(op, update).bind(group).bind(site).bind(new_change_id()).bind(version).execute(&mut tx).await?
+        if sql(op, update)
+            .bind(group)
+            .bind(site)
+            .bind(new_change_id())
+            .bind(version)
+            .execute(&mut tx)
+            .await?
             == 0
         {
             return tx.rollback().await.map(|()| false);
@@ -190,12 +224,16 @@ impl GroupStateRepository<'_> {
                 author: row.text("author")?,
                 at_ms: row.number("at_ms")?,
                 diff: row.text("diff")?.lines().map(str::to_owned).collect(),
-                replaced: serde_json::from_str(&row.text("replaced")?).map_err(|error| corrupt(&error))?,
+                replaced: serde_json::from_str(&row.text("replaced")?)
+                    .map_err(|error| corrupt(&error))?,
             })
         };
-        let select =
-            "SELECT * FROM config_history WHERE group_id = $1 AND revision <= $2 ORDER BY revision DESC";
-        sql("read a group's config history", select).bind(group).bind(latest).fetch_all(self.db, read).await
+        let select = "SELECT * FROM config_history WHERE group_id = $1 AND revision <= $2 ORDER BY revision DESC";
+        sql("read a group's config history", select)
+            .bind(group)
+            .bind(latest)
+            .fetch_all(self.db, read)
+            .await
     }
 }
 
@@ -203,10 +241,13 @@ impl GroupStateRepository<'_> {
 pub(super) async fn delete(tx: &mut Transaction, group: GroupId) -> Result<()> {
     listeners::retire_group(tx, group).await?;
     for table in ["config_history", "config_entries", "group_states"] {
-        sql("delete a group's config", format!("DELETE FROM {table} WHERE group_id = $1"))
-            .bind(group)
-            .execute(&mut *tx)
-            .await?;
+        sql(
+            "delete a group's config",
+            format!("DELETE FROM {table} WHERE group_id = $1"),
+        )
+        .bind(group)
+        .execute(&mut *tx)
+        .await?;
     }
     Ok(())
 }
@@ -225,17 +266,28 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
     for row in rows {
         let text = row.text("text")?;
         if let Ok(site_version) = u64::try_from(row.number::<i64>("site_version")?) {
-            stored = StoredGroup { site: row.text("site")?, site_version, ..stored };
+            stored = StoredGroup {
+                site: row.text("site")?,
+                site_version,
+                ..stored
+            };
             head = text;
         } else {
             entries.push(Arc::new(text.parse().map_err(|error| corrupt(&error))?));
         }
     }
     if !head.is_empty() {
-        let update = ConfigUpdate { head: head.parse().map_err(|error| corrupt(&error))?, entries };
+        let update = ConfigUpdate {
+            head: head.parse().map_err(|error| corrupt(&error))?,
+            entries,
+        };
         stored.config = match known.version() == update.head.version {
             true => known.clone(),
-            false => Arc::new(known.with_update(&update).map_err(|error| corrupt(&error))?),
+            false => Arc::new(
+                known
+                    .with_update(&update)
+                    .map_err(|error| corrupt(&error))?,
+            ),
         };
     }
     Ok(stored)
@@ -243,10 +295,17 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
 
 /// Creates the group's row if it has none. Returns the group's customer.
 async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<Option<CustomerId>> {
-    let select = sql(COMMIT, "SELECT customer FROM groups WHERE id = $1 AND deleted_s IS NULL").bind(group);
-    let customer = select.fetch_optional(&mut *tx, |row| row.parse_optional("customer")).await?;
+    let select = sql(
+        COMMIT,
+        "SELECT customer FROM groups WHERE id = $1 AND deleted_s IS NULL",
+    )
+    .bind(group);
+    let customer = select
+        .fetch_optional(&mut *tx, |row| row.parse_optional("customer"))
+        .await?;
     let customer = customer.ok_or_else(|| not_found("group", group))?;
-    let insert = "INSERT INTO group_states (group_id) VALUES ($1) ON CONFLICT (group_id) DO NOTHING";
+    let insert =
+        "INSERT INTO group_states (group_id) VALUES ($1) ON CONFLICT (group_id) DO NOTHING";
     sql(COMMIT, insert).bind(group).execute(tx).await?;
     Ok(customer)
 }
@@ -271,7 +330,11 @@ async fn write_entries(
     }
     for entry in next.pruned_from(base) {
         let delete = "DELETE FROM config_entries WHERE group_id = $1 AND key = $2";
-        sql(COMMIT, delete).bind(group).bind(entry.setting.key().to_string()).execute(&mut *tx).await?;
+        sql(COMMIT, delete)
+            .bind(group)
+            .bind(entry.setting.key().to_string())
+            .execute(&mut *tx)
+            .await?;
     }
     Ok(())
 }
@@ -282,7 +345,9 @@ async fn append_history(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<()> {
-    let replaced = next.changed_settings(base).map(|setting| base.setting(&setting.key()));
+    let replaced = next
+        .changed_settings(base)
+        .map(|setting| base.setting(&setting.key()));
     let replaced: Vec<_> = replaced.filter(Setting::is_in_document).collect();
     let replaced = serde_json::to_string(&replaced).map_err(|error| corrupt(&error))?;
     let diff = next.diff_from(base).join("\n");
@@ -312,9 +377,12 @@ async fn append_history(
 }
 
 async fn finish(mut tx: Transaction) -> Result<()> {
-    sql(COMMIT, "UPDATE change_counter SET group_state_changes = group_state_changes + 1")
-        .execute(&mut tx)
-        .await?;
+    sql(
+        COMMIT,
+        "UPDATE change_counter SET group_state_changes = group_state_changes + 1",
+    )
+    .execute(&mut tx)
+    .await?;
     tx.commit_and_notify().await
 }
 
@@ -323,5 +391,8 @@ fn new_change_id() -> u64 {
 }
 
 fn corrupt(error: &dyn std::error::Error) -> StoreError {
-    StoreError::Corrupt { what: "a group's config", found: error.to_string() }
+    StoreError::Corrupt {
+        what: "a group's config",
+        found: error.to_string(),
+    }
 }

@@ -17,7 +17,9 @@ use super::{
 use crate::{
     Credential, CustomerRef, GroupRecord, Result, Revocation, StoreError, Updated,
     clock::now_ms,
-    db::{Database, DbRow, ListCache, SqlExecutor, Transaction, map_unique_violation, not_found, sql},
+    db::{
+        Database, DbRow, ListCache, SqlExecutor, Transaction, map_unique_violation, not_found, sql,
+    },
 };
 
 /// Selects the groups that have not been deleted, with their customers.
@@ -85,15 +87,31 @@ impl GroupRepository<'_> {
         let op = "update a group";
         let mut tx = self.db.begin(op).await?;
         let checked = async {
-            let old = fetch(&mut tx, id).await?.ok_or_else(|| not_found("group", id))?;
+            let old = fetch(&mut tx, id)
+                .await?
+                .ok_or_else(|| not_found("group", id))?;
             let expected_agents = expected_agents.unwrap_or(old.expected_agents);
-            let new = GroupRecord { metadata: old.metadata.updated(update)?, expected_agents, ..old.clone() };
-            check_external_id(&mut tx, &new).await.map(|()| Updated { old, new })
+            let new = GroupRecord {
+                metadata: old.metadata.updated(update)?,
+                expected_agents,
+                ..old.clone()
+            };
+            check_external_id(&mut tx, &new)
+                .await
+                .map(|()| Updated { old, new })
         }
         .await;
         let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
-        let query = sql(op, format!("UPDATE groups SET {SET_METADATA}, expected_agents = $4 WHERE id = $5"));
-        query.bind_metadata(&new.metadata).bind(new.expected_agents).bind(id).execute(&mut tx).await?;
+        let query = sql(
+            op,
+            format!("UPDATE groups SET {SET_METADATA}, expected_agents = $4 WHERE id = $5"),
+        );
+        query
+            .bind_metadata(&new.metadata)
+            .bind(new.expected_agents)
+            .bind(id)
+            .execute(&mut tx)
+            .await?;
         // Gateways cache only the expected number of agents.
         if new.expected_agents == old.expected_agents {
             tx.commit().await?;
@@ -110,13 +128,21 @@ impl GroupRepository<'_> {
 
     /// Lists groups by customer and name.
     pub async fn list(self) -> Result<Vec<GroupRecord>> {
-        let query = sql("list groups", format!("{SELECT} ORDER BY coalesce(c.name, ''), g.name"));
-        Ok(self.cache.get_or_load(self.db, query.fetch_all(self.db, group_from_row)).await?.to_vec())
+        let query = sql(
+            "list groups",
+            format!("{SELECT} ORDER BY coalesce(c.name, ''), g.name"),
+        );
+        Ok(self
+            .cache
+            .get_or_load(self.db, query.fetch_all(self.db, group_from_row))
+            .await?
+            .to_vec())
     }
 
     /// Returns the ServiceAccount rules of each group that has some, as a JSON array.
     pub async fn list_service_accounts(self) -> Result<BTreeMap<GroupId, String>> {
-        self.list_nonempty("list service accounts", "service_accounts").await
+        self.list_nonempty("list service accounts", "service_accounts")
+            .await
     }
 
     /// Replaces a group's ServiceAccount rules. The store does not interpret them.
@@ -131,9 +157,11 @@ impl GroupRepository<'_> {
         op: &'static str,
         column: &'static str,
     ) -> Result<BTreeMap<GroupId, String>> {
-        let query = format!("SELECT id, {column} FROM groups WHERE {column} <> '' AND deleted_s IS NULL");
-        let rows: Vec<(GroupId, String)> =
-            sql(op, query).fetch_all(self.db, |row| Ok((row.parse("id")?, row.text(column)?))).await?;
+        let query =
+            format!("SELECT id, {column} FROM groups WHERE {column} <> '' AND deleted_s IS NULL");
+        let rows: Vec<(GroupId, String)> = sql(op, query)
+            .fetch_all(self.db, |row| Ok((row.parse("id")?, row.text(column)?)))
+            .await?;
         Ok(rows.into_iter().collect())
     }
 
@@ -146,11 +174,14 @@ impl GroupRepository<'_> {
     pub async fn delete(self, id: GroupId, now_s: u64) -> Result<Vec<AgentId>> {
         let op = "delete a group";
         let mut tx = self.db.begin(op).await?;
-        let deleted = sql(op, "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL")
-            .bind(now_s)
-            .bind(id)
-            .execute(&mut tx)
-            .await?;
+        let deleted = sql(
+            op,
+            "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL",
+        )
+        .bind(now_s)
+        .bind(id)
+        .execute(&mut tx)
+        .await?;
         if deleted == 0 {
             tx.rollback().await?;
             return Err(not_found("group", id));
@@ -168,13 +199,19 @@ impl GroupRepository<'_> {
         }
         registration_tokens::record_all_revoked(&mut tx, id).await?;
         replace_service_accounts(&mut tx, id, &[]).await?;
-        sql(op, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
-            .bind(now_s)
+        sql(
+            op,
+            "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL",
+        )
+        .bind(now_s)
+        .bind(id)
+        .execute(&mut tx)
+        .await?;
+        super::group_states::delete(&mut tx, id).await?;
+        sql(op, "DELETE FROM resource_metadata WHERE group_id = $1")
             .bind(id)
             .execute(&mut tx)
             .await?;
-        super::group_states::delete(&mut tx, id).await?;
-        sql(op, "DELETE FROM resource_metadata WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         users::delete_in_scope(&mut tx, &id.to_string()).await?;
         callers::delete_in_scope(&mut tx, &id.to_string()).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;
@@ -185,7 +222,11 @@ impl GroupRepository<'_> {
 }
 
 /// Saves a group's rules, and records the revocation of those that it no longer has.
-async fn replace_service_accounts(tx: &mut Transaction, id: GroupId, rules: &[Value]) -> Result<()> {
+async fn replace_service_accounts(
+    tx: &mut Transaction,
+    id: GroupId,
+    rules: &[Value],
+) -> Result<()> {
     let mut removed = read_service_accounts(tx, id).await?;
     removed.retain(|rule| !rules.contains(rule));
     for rule in &removed {
@@ -202,7 +243,10 @@ pub(super) async fn remove_service_account(
     hash: [u8; 32],
 ) -> Result<bool> {
     let mut rules = read_service_accounts(tx, id).await?;
-    let Some(position) = rules.iter().position(|rule| hash_secret(&rule.to_string()) == hash) else {
+    let Some(position) = rules
+        .iter()
+        .position(|rule| hash_secret(&rule.to_string()) == hash)
+    else {
         return Ok(false);
     };
     rules.remove(position);
@@ -213,16 +257,28 @@ pub(super) async fn remove_service_account(
 async fn read_service_accounts(tx: &mut Transaction, id: GroupId) -> Result<Vec<Value>> {
     let text = "SELECT service_accounts FROM groups WHERE id = $1 AND service_accounts <> ''";
     let query = sql("read service accounts", text).bind(id);
-    let Some(found) = query.fetch_optional(tx, |row| row.text("service_accounts")).await? else {
+    let Some(found) = query
+        .fetch_optional(tx, |row| row.text("service_accounts"))
+        .await?
+    else {
         return Ok(Vec::new());
     };
-    serde_json::from_str(&found)
-        .map_err(|_| StoreError::Corrupt { what: "service_accounts", found: found.clone() })
+    serde_json::from_str(&found).map_err(|_| StoreError::Corrupt {
+        what: "service_accounts",
+        found: found.clone(),
+    })
 }
 
 async fn write_service_accounts(tx: &mut Transaction, id: GroupId, rules: &[Value]) -> Result<()> {
-    let text = if rules.is_empty() { String::new() } else { Value::from(rules).to_string() };
-    let update = sql("save service accounts", "UPDATE groups SET service_accounts = $2 WHERE id = $1");
+    let text = if rules.is_empty() {
+        String::new()
+    } else {
+        Value::from(rules).to_string()
+    };
+    let update = sql(
+        "save service accounts",
+        "UPDATE groups SET service_accounts = $2 WHERE id = $1",
+    );
     update.bind(id).bind(text).execute(tx).await.map(drop)
 }
 
@@ -239,7 +295,10 @@ async fn check_external_id(tx: &mut Transaction, group: &GroupRecord) -> Result<
     ensure_external_id_is_free(tx, "group", holders).await
 }
 
-pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
+pub(super) async fn fetch(
+    executor: impl Into<SqlExecutor<'_>>,
+    id: GroupId,
+) -> Result<Option<GroupRecord>> {
     sql("read a group", format!("{SELECT} AND g.id = $1"))
         .bind(id)
         .fetch_optional(executor, group_from_row)
@@ -248,7 +307,10 @@ pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: GroupId) -> 
 
 fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
     let customer = match row.parse_optional("customer")? {
-        Some(id) => Some(CustomerRef { id, name: row.parse("customer_name")? }),
+        Some(id) => Some(CustomerRef {
+            id,
+            name: row.parse("customer_name")?,
+        }),
         None => None,
     };
     Ok(GroupRecord {

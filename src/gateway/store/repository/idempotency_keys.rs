@@ -33,9 +33,13 @@ impl IdempotencyKeyRepository<'_> {
         let old = sql(op, "DELETE FROM idempotency_keys WHERE created_ms < $1")
             .bind(now_ms.saturating_sub(RETENTION_MS));
         old.execute(&mut tx).await?;
-        let find =
-            user_query("SELECT request, response FROM idempotency_keys WHERE user_id = $1 AND key = $2");
-        let existing = find.bind(&request.key).fetch_optional(&mut tx, read).await?;
+        let find = user_query(
+            "SELECT request, response FROM idempotency_keys WHERE user_id = $1 AND key = $2",
+        );
+        let existing = find
+            .bind(&request.key)
+            .fetch_optional(&mut tx, read)
+            .await?;
         if existing.is_none() {
             let evict = user_query(
                 "DELETE FROM idempotency_keys WHERE user_id = $1 AND created_ms <= \
@@ -45,7 +49,11 @@ impl IdempotencyKeyRepository<'_> {
             let add = user_query(
                 "INSERT INTO idempotency_keys (user_id, key, request, created_ms) VALUES ($1, $2, $3, $4)",
             );
-            add.bind(&request.key).bind(&request.request).bind(now_ms).execute(&mut tx).await?;
+            add.bind(&request.key)
+                .bind(&request.request)
+                .bind(now_ms)
+                .execute(&mut tx)
+                .await?;
         }
         tx.commit().await?;
         Ok(existing.unwrap_or(IdempotencyState::New))
@@ -58,13 +66,15 @@ impl IdempotencyKeyRepository<'_> {
         response: Option<&str>,
     ) -> Result<()> {
         let key_query = |text: &'static str| {
-            sql("save the response for an idempotency key", text).bind(request.user).bind(&request.key)
+            sql("save the response for an idempotency key", text)
+                .bind(request.user)
+                .bind(&request.key)
         };
         let statement = match response {
-            Some(response) => {
-                key_query("UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2")
-                    .bind(response)
-            }
+            Some(response) => key_query(
+                "UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2",
+            )
+            .bind(response),
             None => key_query("DELETE FROM idempotency_keys WHERE user_id = $1 AND key = $2"),
         };
         statement.execute(self.db).await.map(drop)

@@ -32,13 +32,20 @@ impl LeaseRepository<'_> {
 
     /// Releases the lease if `gateway` holds it.
     pub async fn release(self, gateway: GatewayId) -> Result<()> {
-        let release = sql("release a lease", "UPDATE leases SET expires_s = 0 WHERE gateway = $1");
+        let release = sql(
+            "release a lease",
+            "UPDATE leases SET expires_s = 0 WHERE gateway = $1",
+        );
         release.bind(gateway).execute(self.db).await.map(drop)
     }
 
     /// Begins a transaction during which no other gateway can acquire the lease. Returns `None` if `gateway`
     /// does not hold it.
-    pub(super) async fn begin(self, op: &'static str, gateway: GatewayId) -> Result<Option<Transaction>> {
+    pub(super) async fn begin(
+        self,
+        op: &'static str,
+        gateway: GatewayId,
+    ) -> Result<Option<Transaction>> {
         let mut tx = self.db.begin(op).await?;
         if !self.db.is_sqlite() {
             let lock_row = format!(

@@ -44,10 +44,16 @@ impl LifecycleEventRepository<'_> {
         let read = |row: &DbRow| {
             Ok((
                 row.parse("group_id")?,
-                LifecycleState { version: row.number("version")?, state: row.text("state")? },
+                LifecycleState {
+                    version: row.number("version")?,
+                    state: row.text("state")?,
+                },
             ))
         };
-        let query = sql("read lifecycle states", "SELECT group_id, version, state FROM lifecycle_states");
+        let query = sql(
+            "read lifecycle states",
+            "SELECT group_id, version, state FROM lifecycle_states",
+        );
         let states: Vec<(GroupId, LifecycleState)> = query.fetch_all(self.db, read).await?;
         Ok(states.into_iter().collect())
     }
@@ -55,7 +61,9 @@ impl LifecycleEventRepository<'_> {
     /// Lists the deleted groups whose last event has not been recorded yet.
     pub async fn list_deleted_groups(self) -> Result<Vec<GroupId>> {
         let text = "SELECT g.id FROM lifecycle_states s JOIN groups g ON g.id = s.group_id WHERE g.deleted_s IS NOT NULL";
-        sql("list deleted groups", text).fetch_all(self.db, |row| row.parse("id")).await
+        sql("list deleted groups", text)
+            .fetch_all(self.db, |row| row.parse("id"))
+            .await
     }
 
     /// Returns a group, its customer and those of `agents` that belong to it, even if they were deleted.
@@ -74,12 +82,17 @@ impl LifecycleEventRepository<'_> {
         let customer = query("customers WHERE id = (SELECT customer FROM groups WHERE id = $1)");
         let mut subjects = GroupSubjects {
             customer: customer.fetch_optional(self.db, read).await?,
-            group: query("groups WHERE id = $1").fetch_optional(self.db, read).await?.unwrap_or_default(),
+            group: query("groups WHERE id = $1")
+                .fetch_optional(self.db, read)
+                .await?
+                .unwrap_or_default(),
             agents: Vec::new(),
         };
         for agent in agents {
             let agent = query("agents WHERE group_id = $1 AND id = $2").bind(*agent);
-            subjects.agents.extend(agent.fetch_optional(self.db, read).await?);
+            subjects
+                .agents
+                .extend(agent.fetch_optional(self.db, read).await?);
         }
         Ok(subjects)
     }
@@ -96,7 +109,9 @@ impl LifecycleEventRepository<'_> {
     ) -> Result<bool> {
         let op = "record lifecycle events";
         let lease = LeaseRepository { db: self.db };
-        let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
+        let Some(mut tx) = lease.begin(op, gateway).await? else {
+            return Ok(false);
+        };
         for change in changes {
             if !swap_state(&mut tx, change).await? {
                 return tx.rollback().await.map(|()| false);
@@ -135,9 +150,13 @@ impl LifecycleEventRepository<'_> {
             filter.after.map(|id| ("id >", id.into())),
             filter.before.map(|id| ("id <", id.into())),
         ];
-        let (conditions, values): (Vec<&str>, Vec<SqlValue>) = conditions.into_iter().flatten().unzip();
-        let conditions: Vec<_> =
-            conditions.iter().zip(2..).map(|(text, index)| format!("AND {text} ${index}")).collect();
+        let (conditions, values): (Vec<&str>, Vec<SqlValue>) =
+            conditions.into_iter().flatten().unzip();
+        let conditions: Vec<_> = conditions
+            .iter()
+            .zip(2..)
+            .map(|(text, index)| format!("AND {text} ${index}"))
+            .collect();
         let text = format!(
             "SELECT id, type, subject, source, created_ms, data FROM events WHERE group_id <> '' {} ORDER BY id {} LIMIT $1",
             conditions.join(" "),
@@ -153,7 +172,12 @@ impl LifecycleEventRepository<'_> {
 
     /// Deletes one batch of events with their deliveries: events from before `before_ms`, or else the oldest
     /// events of a customer that has more than `max_per_customer`. Repeat it until it deletes nothing.
-    pub async fn prune(self, before_ms: u64, max_per_customer: u32, now_ms: u64) -> Result<PruneCounts> {
+    pub async fn prune(
+        self,
+        before_ms: u64,
+        max_per_customer: u32,
+        now_ms: u64,
+    ) -> Result<PruneCounts> {
         let op = "delete old lifecycle events";
         let Some((customer, last)) = self.find_prunable(before_ms, max_per_customer).await? else {
             return Ok(PruneCounts::default());
@@ -163,49 +187,96 @@ impl LifecycleEventRepository<'_> {
         let delete = format!(
             "DELETE FROM deliveries WHERE event IN (SELECT id {events}) RETURNING destination, group_id, state"
         );
-        let read = |row: &DbRow| Ok((row.parse("destination")?, row.text("group_id")?, row.text("state")?));
-        let mut pending: Vec<(Destination, String, String)> =
-            sql(op, delete).bind(last).bind(customer.clone()).fetch_all(&mut tx, read).await?;
+        let read = |row: &DbRow| {
+            Ok((
+                row.parse("destination")?,
+                row.text("group_id")?,
+                row.text("state")?,
+            ))
+        };
+        let mut pending: Vec<(Destination, String, String)> = sql(op, delete)
+            .bind(last)
+            .bind(customer.clone())
+            .fetch_all(&mut tx, read)
+            .await?;
         pending.retain(|(.., state)| state == "pending");
         let pending_deliveries = pending.len() as u64;
         for (destination, group, _) in BTreeSet::from_iter(pending) {
             schedule_oldest(&mut tx, &destination, &group, now_ms).await?;
         }
-        let events = sql(op, format!("DELETE {events}")).bind(last).bind(customer).execute(&mut tx).await?;
-        tx.commit().await.map(|()| PruneCounts { events, pending_deliveries })
+        let events = sql(op, format!("DELETE {events}"))
+            .bind(last)
+            .bind(customer)
+            .execute(&mut tx)
+            .await?;
+        tx.commit().await.map(|()| PruneCounts {
+            events,
+            pending_deliveries,
+        })
     }
 
     /// Returns the last event of the next batch to delete, and the customer if the batch is limited to one.
-    async fn find_prunable(self, before_ms: u64, max: u32) -> Result<Option<(Option<String>, EventId)>> {
+    async fn find_prunable(
+        self,
+        before_ms: u64,
+        max: u32,
+    ) -> Result<Option<(Option<String>, EventId)>> {
         let op = "find old lifecycle events";
-        let expired = sql(op, format!("SELECT id {PRUNABLE} AND id < $1 ORDER BY id LIMIT $2"));
+        let expired = sql(
+            op,
+            format!("SELECT id {PRUNABLE} AND id < $1 ORDER BY id LIMIT $2"),
+        );
         let expired = expired.bind(EventId::first_at(before_ms)).bind(PRUNE_BATCH);
-        if let Some(last) = expired.fetch_all(self.db, |row| row.parse("id")).await?.pop() {
+        if let Some(last) = expired
+            .fetch_all(self.db, |row| row.parse("id"))
+            .await?
+            .pop()
+        {
             return Ok(Some((None, last)));
         }
         let text = "SELECT customer, count(*) - $1 AS excess FROM events GROUP BY customer \
             HAVING count(*) > $1 LIMIT 1";
         let read = |row: &DbRow| Ok((row.text("customer")?, row.number::<u32>("excess")?));
-        let Some((customer, excess)) = sql(op, text).bind(max).fetch_optional(self.db, read).await? else {
+        let Some((customer, excess)) = sql(op, text)
+            .bind(max)
+            .fetch_optional(self.db, read)
+            .await?
+        else {
             return Ok(None);
         };
-        let oldest = sql(op, format!("SELECT id {PRUNABLE} AND customer = $1 ORDER BY id LIMIT $2"));
+        let oldest = sql(
+            op,
+            format!("SELECT id {PRUNABLE} AND customer = $1 ORDER BY id LIMIT $2"),
+        );
         let oldest = oldest.bind(customer.as_str()).bind(excess.min(PRUNE_BATCH));
-        Ok(oldest.fetch_all(self.db, |row| row.parse("id")).await?.pop().map(|last| (Some(customer), last)))
+        Ok(oldest
+            .fetch_all(self.db, |row| row.parse("id"))
+            .await?
+            .pop()
+            .map(|last| (Some(customer), last)))
     }
 }
 
 /// Returns an ID that is higher than that of every recorded event.
 pub(super) async fn next_event_id(tx: &mut Transaction, now_ms: u64) -> Result<EventId> {
-    let newest = sql("read the latest event ID", "SELECT id FROM events ORDER BY id DESC LIMIT 1");
+    let newest = sql(
+        "read the latest event ID",
+        "SELECT id FROM events ORDER BY id DESC LIMIT 1",
+    );
     let newest: Option<EventId> = newest.fetch_optional(tx, |row| row.parse("id")).await?;
-    Ok(newest.unwrap_or_default().next(now_ms, rand::rng().random()))
+    Ok(newest
+        .unwrap_or_default()
+        .next(now_ms, rand::rng().random()))
 }
 
 /// Gives a group that is being deleted a state if it has none, so that its deletion is noticed.
 pub(super) async fn ensure_state(tx: &mut Transaction, group: GroupId) -> Result<()> {
     let text = "INSERT INTO lifecycle_states (group_id, version, state) VALUES ($1, 0, '') ON CONFLICT (group_id) DO NOTHING";
-    sql("delete a group", text).bind(group).execute(tx).await.map(drop)
+    sql("delete a group", text)
+        .bind(group)
+        .execute(tx)
+        .await
+        .map(drop)
 }
 
 /// Replaces a group's state by compare-and-swap.

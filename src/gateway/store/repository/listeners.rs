@@ -44,7 +44,9 @@ impl ListenerRepository<'_> {
     /// dedicated ports from `low` to `high`.
     pub async fn list_retired(self, low: u16, high: u16) -> Result<Vec<RetiredPort>> {
         let select = "SELECT * FROM ports WHERE released_s IS NOT NULL AND (type IS NOT NULL OR port BETWEEN $1 AND $2)";
-        let select = sql("list retired ports", select).bind(u32::from(low)).bind(u32::from(high));
+        let select = sql("list retired ports", select)
+            .bind(u32::from(low))
+            .bind(u32::from(high));
         select.fetch_all(self.db, retired_from_row).await
     }
 }
@@ -57,18 +59,28 @@ pub(super) async fn apply_change(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<Vec<Name>> {
-    let changed = next.changed_settings(base).filter_map(|setting| match setting {
-        Setting::Resource(name, _) if endpoint(base, &name) != endpoint(next, &name) => Some(name),
-        _ => None,
-    });
+    let changed = next
+        .changed_settings(base)
+        .filter_map(|setting| match setting {
+            Setting::Resource(name, _) if endpoint(base, &name) != endpoint(next, &name) => {
+                Some(name)
+            }
+            _ => None,
+        });
     let changed: Vec<_> = changed.collect();
     // Resources may swap their addresses.
     for name in changed.iter().filter(|name| endpoint(base, name).is_some()) {
-        retire(tx, "AND resource = $2").bind(group).bind(name).execute(&mut *tx).await?;
+        retire(tx, "AND resource = $2")
+            .bind(group)
+            .bind(name)
+            .execute(&mut *tx)
+            .await?;
     }
     let mut taken = Vec::new();
     for name in &changed {
-        let Some((address, resource_type)) = endpoint(next, name) else { continue };
+        let Some((address, resource_type)) = endpoint(next, name) else {
+            continue;
+        };
         // The row keeps its version, so that a gateway that missed the release of a dedicated port still sees it.
         let claim = format!(
             "INSERT INTO ports (port, host, group_id, resource, type, tenant) \
@@ -78,7 +90,10 @@ pub(super) async fn apply_change(
              AND (ports.type IS NOT NULL OR ports.released_s <= {} - {MIN_REUSE_DELAY_S})",
             tx.unix_time_sql()
         );
-        let host = address.host.map(|host| host.to_string()).unwrap_or_default();
+        let host = address
+            .host
+            .map(|host| host.to_string())
+            .unwrap_or_default();
         let claim = sql(MOVE, claim)
             .bind(u32::from(address.port))
             .bind(host)
@@ -105,7 +120,9 @@ fn retire(tx: &Transaction, condition: &str) -> Statement {
 }
 
 fn endpoint(config: &SignedConfig, name: &Name) -> Option<(ListenAddress, ResourceType)> {
-    let known = config.resource(name).filter(|known| known.listen.port != 0)?;
+    let known = config
+        .resource(name)
+        .filter(|known| known.listen.port != 0)?;
     Some((known.listen, known.resource.resource_type()))
 }
 
@@ -116,6 +133,13 @@ fn retired_from_row(row: &DbRow) -> Result<RetiredPort> {
         resource: row.parse("resource")?,
         resource_type: row.parse_optional("type")?.unwrap_or(ResourceType::Tcp),
     };
-    let address = ListenAddress { host: row.text("host")?.parse().ok(), port: row.number("port")? };
-    Ok(RetiredPort { address, owner, retired_s: row.number("released_s")? })
+    let address = ListenAddress {
+        host: row.text("host")?.parse().ok(),
+        port: row.number("port")?,
+    };
+    Ok(RetiredPort {
+        address,
+        owner,
+        retired_s: row.number("released_s")?,
+    })
 }

@@ -30,7 +30,11 @@ impl LockRepository<'_> {
         let mut tx = self.db.begin("remove locks").await?;
         for id in ids {
             delete_row(&mut tx, *id).await?;
-            revocations::record(&mut tx, [Revocation::new(Credential::Lock(*id), None, now_ms())]).await?;
+            revocations::record(
+                &mut tx,
+                [Revocation::new(Credential::Lock(*id), None, now_ms())],
+            )
+            .await?;
         }
         tx.commit_and_notify().await
     }
@@ -39,8 +43,11 @@ impl LockRepository<'_> {
     /// whose targets belong to it.
     pub async fn list_stored(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
         let query = match tenant {
-            Some(tenant) => sql("list locks", "SELECT record FROM locks WHERE tenant = $1 ORDER BY id")
-                .bind(tenant.to_string()),
+            Some(tenant) => sql(
+                "list locks",
+                "SELECT record FROM locks WHERE tenant = $1 ORDER BY id",
+            )
+            .bind(tenant.to_string()),
             None => sql("list locks", "SELECT record FROM locks ORDER BY id"),
         };
         query.fetch_all(self.db, lock_from_row).await
@@ -49,7 +56,10 @@ impl LockRepository<'_> {
     /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby or the local copy of
     /// the store may lack the latest locks.
     pub async fn list_in_effect(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
-        Ok(self.db.journal().correct_locks(self.list_stored(tenant).await?, tenant))
+        Ok(self
+            .db
+            .journal()
+            .correct_locks(self.list_stored(tenant).await?, tenant))
     }
 }
 
@@ -61,11 +71,21 @@ pub(super) async fn insert(tx: &mut Transaction, lock: &LockRecord) -> Result<bo
         "INSERT INTO locks (id, tenant, record) VALUES ($1, $2, $3) ON CONFLICT (id) DO NOTHING",
     );
     let tenant = lock.tenant().map(|tenant| tenant.to_string());
-    Ok(insert.bind(lock.id.to_string()).bind(tenant).bind(record).execute(tx).await? > 0)
+    Ok(insert
+        .bind(lock.id.to_string())
+        .bind(tenant)
+        .bind(record)
+        .execute(tx)
+        .await?
+        > 0)
 }
 
 pub(super) async fn delete_row(tx: &mut Transaction, id: LockId) -> Result<bool> {
-    Ok(sql("remove a lock", "DELETE FROM locks WHERE id = $1").bind(id.to_string()).execute(tx).await? > 0)
+    Ok(sql("remove a lock", "DELETE FROM locks WHERE id = $1")
+        .bind(id.to_string())
+        .execute(tx)
+        .await?
+        > 0)
 }
 
 fn lock_from_row(row: &DbRow) -> Result<LockRecord> {
@@ -73,5 +93,8 @@ fn lock_from_row(row: &DbRow) -> Result<LockRecord> {
 }
 
 fn corrupt(error: serde_json::Error) -> StoreError {
-    StoreError::Corrupt { what: "a lock", found: error.to_string() }
+    StoreError::Corrupt {
+        what: "a lock",
+        found: error.to_string(),
+    }
 }

@@ -14,7 +14,9 @@ impl Statement {
     /// Binds the display name, the external ID and the labels, in that order.
     pub(super) fn bind_metadata(self, metadata: &Metadata) -> Self {
         let labels = serde_json::Value::from_iter(metadata.labels.clone()).to_string();
-        self.bind(metadata.display_name.as_str()).bind(metadata.external_id.as_str()).bind(labels)
+        self.bind(metadata.display_name.as_str())
+            .bind(metadata.external_id.as_str())
+            .bind(labels)
     }
 }
 
@@ -25,7 +27,9 @@ impl Transaction {
         match result {
             Ok(value) => Ok((self, value)),
             // After a database error, the connection may not respond.
-            Err(error @ (StoreError::Unavailable { .. } | StoreError::Database { .. })) => Err(error),
+            Err(error @ (StoreError::Unavailable { .. } | StoreError::Database { .. })) => {
+                Err(error)
+            }
             Err(error) => self.rollback().await.and(Err(error)),
         }
     }
@@ -36,8 +40,10 @@ pub(super) fn metadata_from_row(row: &DbRow) -> Result<Metadata> {
     Ok(Metadata {
         display_name: row.text("display_name")?,
         external_id: row.text("external_id")?,
-        labels: serde_json::from_str(&labels)
-            .map_err(|_| StoreError::Corrupt { what: "labels", found: labels.clone() })?,
+        labels: serde_json::from_str(&labels).map_err(|_| StoreError::Corrupt {
+            what: "labels",
+            found: labels.clone(),
+        })?,
     })
 }
 

@@ -51,7 +51,11 @@ impl TokenRepository<'_> {
         .execute(&mut tx)
         .await?;
         tx.commit().await?;
-        if created == 0 { Err(not_found("group", token.group)) } else { Ok(()) }
+        if created == 0 {
+            Err(not_found("group", token.group))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns a token in any state.
@@ -104,13 +108,18 @@ impl TokenRepository<'_> {
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database error.
     pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
-        let token = fetch(&mut tx, id).await?.ok_or_else(|| not_found("token", id));
+        let token = fetch(&mut tx, id)
+            .await?
+            .ok_or_else(|| not_found("token", id));
         let (mut tx, token) = tx.continue_if_ok(token).await?;
         let is_new = mark_revoked(&mut tx, id, now_s).await?;
         // These agents have no certificate yet, so gateways need no notification.
-        let pending =
-            "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
-        sql(REVOKE, pending).bind(now_s).bind(id).execute(&mut tx).await?;
+        let pending = "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
+        sql(REVOKE, pending)
+            .bind(now_s)
+            .bind(id)
+            .execute(&mut tx)
+            .await?;
         revocations::record(&mut tx, is_new.then(|| revocation_of(&token))).await?;
         tx.commit().await?;
         Ok(is_new)
@@ -119,7 +128,10 @@ impl TokenRepository<'_> {
 
 /// Revokes only the token, without recording a revocation. Returns `false` if it is unknown or already revoked.
 pub(super) async fn mark_revoked(tx: &mut Transaction, id: TokenId, now_s: u64) -> Result<bool> {
-    let update = sql(REVOKE, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL");
+    let update = sql(
+        REVOKE,
+        "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL",
+    );
     Ok(update.bind(now_s).bind(id).execute(tx).await? > 0)
 }
 
@@ -128,15 +140,25 @@ pub(super) async fn record_all_revoked(tx: &mut Transaction, group: GroupId) -> 
     let text = "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.generation = t.generation \
                 WHERE t.group_id = $1 AND t.revoked_s IS NULL";
     let read = |row: &DbRow| Ok(revocation_of(&token_from_row(row)?));
-    let revoked = sql(REVOKE, text).bind(group).fetch_all(&mut *tx, read).await?;
+    let revoked = sql(REVOKE, text)
+        .bind(group)
+        .fetch_all(&mut *tx, read)
+        .await?;
     revocations::record(tx, revoked).await
 }
 
 fn revocation_of(token: &TokenRecord) -> Revocation {
-    Revocation::new(Credential::RegistrationToken(token.id), Some(token.expires_s), now_ms())
+    Revocation::new(
+        Credential::RegistrationToken(token.id),
+        Some(token.expires_s),
+        now_ms(),
+    )
 }
 
-pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
+pub(super) async fn fetch(
+    executor: impl Into<SqlExecutor<'_>>,
+    id: TokenId,
+) -> Result<Option<TokenRecord>> {
     sql("read a token", "SELECT * FROM tokens WHERE id = $1")
         .bind(id)
         .fetch_optional(executor, token_from_row)

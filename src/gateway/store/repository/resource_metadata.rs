@@ -23,18 +23,29 @@ impl ResourceMetadataRepository<'_> {
     /// Returns the metadata of every resource that has any, by group and resource.
     pub async fn list(self) -> Result<BTreeMap<GroupId, BTreeMap<Name, Metadata>>> {
         let mut all = BTreeMap::<GroupId, BTreeMap<_, _>>::new();
-        for row in
-            sql("list resource metadata", "SELECT * FROM resource_metadata").fetch_rows(self.db).await?
+        for row in sql("list resource metadata", "SELECT * FROM resource_metadata")
+            .fetch_rows(self.db)
+            .await?
         {
-            all.entry(row.parse("group_id")?).or_default().extend([entry_from_row(&row)?]);
+            all.entry(row.parse("group_id")?)
+                .or_default()
+                .extend([entry_from_row(&row)?]);
         }
         Ok(all)
     }
 
     /// Returns the metadata of each of a group's resources that has any.
     pub async fn list_in_group(self, group: GroupId) -> Result<BTreeMap<Name, Metadata>> {
-        let query = sql("list resource metadata", "SELECT * FROM resource_metadata WHERE group_id = $1");
-        Ok(query.bind(group).fetch_all(self.db, entry_from_row).await?.into_iter().collect())
+        let query = sql(
+            "list resource metadata",
+            "SELECT * FROM resource_metadata WHERE group_id = $1",
+        );
+        Ok(query
+            .bind(group)
+            .fetch_all(self.db, entry_from_row)
+            .await?
+            .into_iter()
+            .collect())
     }
 
     /// Updates a resource's metadata. If another resource of the group has the external ID, `keeps_id` says
@@ -52,10 +63,19 @@ impl ResourceMetadataRepository<'_> {
     ) -> Result<Updated<Metadata>> {
         let op = "save resource metadata";
         let mut tx = self.db.begin(op).await?;
-        let query = sql(op, "SELECT * FROM resource_metadata WHERE group_id = $1 AND resource = $2");
-        let old = query.bind(group).bind(resource).fetch_optional(&mut tx, metadata_from_row).await?;
+        let query = sql(
+            op,
+            "SELECT * FROM resource_metadata WHERE group_id = $1 AND resource = $2",
+        );
+        let old = query
+            .bind(group)
+            .bind(resource)
+            .fetch_optional(&mut tx, metadata_from_row)
+            .await?;
         let old = old.unwrap_or_default();
-        let (mut tx, new) = tx.continue_if_ok(old.updated(update).map_err(StoreError::from)).await?;
+        let (mut tx, new) = tx
+            .continue_if_ok(old.updated(update).map_err(StoreError::from))
+            .await?;
         let holder: Option<Name> = sql(
             op,
             "UPDATE resource_metadata SET external_id = '' \
@@ -68,13 +88,21 @@ impl ResourceMetadataRepository<'_> {
         .await?;
         if let Some(holder) = holder.filter(keeps_id) {
             tx.rollback().await?;
-            return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() });
+            return Err(StoreError::ExternalIdInUse {
+                what: "resource",
+                name: holder.to_string(),
+            });
         }
         delete(&mut tx, group, resource).await?;
         if new != Metadata::default() {
             let insert = "INSERT INTO resource_metadata (display_name, external_id, labels, group_id, resource) \
                           VALUES ($1, $2, $3, $4, $5)";
-            sql(op, insert).bind_metadata(&new).bind(group).bind(resource).execute(&mut tx).await?;
+            sql(op, insert)
+                .bind_metadata(&new)
+                .bind(group)
+                .bind(resource)
+                .execute(&mut tx)
+                .await?;
         }
         tx.commit().await?;
         Ok(Updated { old, new })
@@ -86,7 +114,12 @@ pub(super) async fn delete(tx: &mut Transaction, group: GroupId, resource: &Name
         "delete resource metadata",
         "DELETE FROM resource_metadata WHERE group_id = $1 AND resource = $2",
     );
-    delete.bind(group).bind(resource).execute(tx).await.map(drop)
+    delete
+        .bind(group)
+        .bind(resource)
+        .execute(tx)
+        .await
+        .map(drop)
 }
 
 fn entry_from_row(row: &DbRow) -> Result<(Name, Metadata)> {

@@ -69,7 +69,9 @@ impl<'a> RevocationRepository<'a> {
         for revocation in &missing {
             if insert(&mut tx, revocation).await? {
                 reapplied.count += 1;
-                reapplied.changes.extend(Box::pin(apply(&mut tx, revocation)).await?);
+                reapplied
+                    .changes
+                    .extend(Box::pin(apply(&mut tx, revocation)).await?);
             }
         }
         tx.commit_and_notify_if(reapplied.count > 0).await?;
@@ -82,12 +84,20 @@ impl<'a> RevocationRepository<'a> {
         // The last row stays, because gateways take its absence for a rollback and read the whole table.
         let text = "DELETE FROM revoked_credentials WHERE expires_s <= $1 \
                     AND number < (SELECT max(number) FROM revoked_credentials)";
-        sql("delete expired revocations", text).bind(before_s).execute(self.db).await.map(drop)
+        sql("delete expired revocations", text)
+            .bind(before_s)
+            .execute(self.db)
+            .await
+            .map(drop)
     }
 
     /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are SHA-256 hashes. Returns
     /// `false`, and records nothing, if `new` was itself replaced or deleted before.
-    pub async fn retire_sealed_secret(self, old: Option<[u8; 32]>, new: Option<[u8; 32]>) -> Result<bool> {
+    pub async fn retire_sealed_secret(
+        self,
+        old: Option<[u8; 32]>,
+        new: Option<[u8; 32]>,
+    ) -> Result<bool> {
         if old == new {
             return Ok(true);
         }
@@ -98,7 +108,12 @@ impl<'a> RevocationRepository<'a> {
             return Ok(false);
         }
         let credential = old.map(Credential::SealedSecret);
-        let revoke = |credential| Revocation { credential, created_ms: 0, effective_s: 0, expires_s: None };
+        let revoke = |credential| Revocation {
+            credential,
+            created_ms: 0,
+            effective_s: 0,
+            expires_s: None,
+        };
         record(&mut tx, credential.map(revoke)).await?;
         tx.commit_and_notify().await?;
         Ok(true)
@@ -113,9 +128,19 @@ impl<'a> RevocationRepository<'a> {
     /// with its number, its nonce and its form in the journal.
     pub async fn export_rows(self, first: u64) -> Result<String> {
         let format = |(RowPosition { number, nonce }, revocation): (_, Option<Revocation>)| {
-            format!("{number} {nonce} {}", revocation.as_ref().map_or_else(|| "\n".to_owned(), format_line))
+            format!(
+                "{number} {nonce} {}",
+                revocation
+                    .as_ref()
+                    .map_or_else(|| "\n".to_owned(), format_line)
+            )
         };
-        Ok(self.read_rows(first).await?.into_iter().map(format).collect())
+        Ok(self
+            .read_rows(first)
+            .await?
+            .into_iter()
+            .map(format)
+            .collect())
     }
 
     /// Adds the result of another gateway's [`Self::export_rows`] to the journal, unless it is malformed. Must not
@@ -123,9 +148,12 @@ impl<'a> RevocationRepository<'a> {
     pub async fn import_rows(self, text: &str) {
         let parse = |line: &str| {
             let mut fields = line.splitn(3, ' ');
-            let position =
-                RowPosition { number: fields.next()?.parse().ok()?, nonce: fields.next()?.parse().ok()? };
-            line.ends_with('\n').then_some((position, parse_line(fields.next()?)))
+            let position = RowPosition {
+                number: fields.next()?.parse().ok()?,
+                nonce: fields.next()?.parse().ok()?,
+            };
+            line.ends_with('\n')
+                .then_some((position, parse_line(fields.next()?)))
         };
         if let Some(rows) = text.split_inclusive('\n').map(parse).collect() {
             self.journal().add_rows(rows);
@@ -135,7 +163,9 @@ impl<'a> RevocationRepository<'a> {
 
     async fn read_rows(self, first: u64) -> Result<Vec<(RowPosition, Option<Revocation>)>> {
         let text = "SELECT * FROM revoked_credentials WHERE number >= $1 ORDER BY number LIMIT $2";
-        let query = sql("read revocations", text).bind(first).bind(ROWS_PER_READ as u64);
+        let query = sql("read revocations", text)
+            .bind(first)
+            .bind(ROWS_PER_READ as u64);
         query.fetch_all(self.db, revocation_from_row).await
     }
 
@@ -166,14 +196,24 @@ pub(super) async fn record(
 
 /// Returns whether the database or the journal has a revocation of the credential.
 pub(super) async fn exists(tx: &mut Transaction, credential: &Credential) -> Result<bool> {
-    let query = sql("find a revocation", "SELECT number FROM revoked_credentials WHERE credential = $1");
-    let rows = query.bind(credential.to_string()).fetch_rows(&mut *tx).await?;
+    let query = sql(
+        "find a revocation",
+        "SELECT number FROM revoked_credentials WHERE credential = $1",
+    );
+    let rows = query
+        .bind(credential.to_string())
+        .fetch_rows(&mut *tx)
+        .await?;
     Ok(!rows.is_empty() || tx.journal().contains(credential))
 }
 
 /// Fails with [`StoreError::TokenRevoked`] if a token that someone has chosen was in use before.
 pub(super) async fn reject_revoked_token(tx: &mut Transaction, hash: [u8; 32]) -> Result<()> {
-    if exists(tx, &Credential::Token(hash)).await? { Err(StoreError::TokenRevoked) } else { Ok(()) }
+    if exists(tx, &Credential::Token(hash)).await? {
+        Err(StoreError::TokenRevoked)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns a hash that no known token has, for a row that must have a unique one.
@@ -209,20 +249,31 @@ async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<S
             let user = users::discard_token(tx, *hash, revocation.effective_s).await?;
             return Ok(user.map(|user| format!("- token of user {user}")));
         }
-        Credential::RegistrationToken(id) => registration_tokens::mark_revoked(tx, *id, now_s()).await?,
+        Credential::RegistrationToken(id) => {
+            registration_tokens::mark_revoked(tx, *id, now_s()).await?
+        }
         Credential::Agent(id) => agents::mark_revoked_permanently(tx, *id, now_s()).await?,
-        Credential::ServiceAccount(group, hash) => groups::remove_service_account(tx, *group, *hash).await?,
+        Credential::ServiceAccount(group, hash) => {
+            groups::remove_service_account(tx, *group, *hash).await?
+        }
         Credential::User(id) => users::delete_row(tx, *id).await?,
         Credential::Caller(id) => callers::delete_row(tx, *id).await?.is_some(),
         Credential::Grant(id, grant) => callers::remove_grant(tx, *id, grant).await?,
-        Credential::Lifetime(id) => callers::limit_lifetime(tx, *id, revocation.effective_s).await?,
+        Credential::Lifetime(id) => {
+            callers::limit_lifetime(tx, *id, revocation.effective_s).await?
+        }
         Credential::Webhook(id) => webhooks::delete_row(tx, *id).await?,
         Credential::LockedAccess(lock) => {
             let is_restored =
                 !exists(tx, &Credential::Lock(lock.id)).await? && locks::insert(tx, lock).await?;
-            return Ok(
-                is_restored.then(|| format!("+ lock {} of {} {}", lock.id, lock.target.kind(), lock.target))
-            );
+            return Ok(is_restored.then(|| {
+                format!(
+                    "+ lock {} of {} {}",
+                    lock.id,
+                    lock.target.kind(),
+                    lock.target
+                )
+            }));
         }
         Credential::Lock(id) => locks::delete_row(tx, *id).await?,
         Credential::SealedSecret(_) => false,
@@ -231,8 +282,13 @@ async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<S
 }
 
 fn revocation_from_row(row: &DbRow) -> Result<(RowPosition, Option<Revocation>)> {
-    let position = RowPosition { number: row.number("number")?, nonce: row.number("nonce")? };
-    let Ok(credential) = row.text("credential")?.parse() else { return Ok((position, None)) };
+    let position = RowPosition {
+        number: row.number("number")?,
+        nonce: row.number("nonce")?,
+    };
+    let Ok(credential) = row.text("credential")?.parse() else {
+        return Ok((position, None));
+    };
     let revocation = Revocation {
         credential,
         created_ms: row.number("created_ms")?,

@@ -22,14 +22,20 @@ impl SettingRepository<'_> {
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
         let op = "save a setting";
         let mut tx = self.db.begin(op).await?;
-        sql(op, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
-            .bind(key)
-            .bind(value)
-            .execute(&mut tx)
-            .await?;
+        sql(
+            op,
+            "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING",
+        )
+        .bind(key)
+        .bind(value)
+        .execute(&mut tx)
+        .await?;
         let stored = fetch(&mut tx, key).await?;
         tx.commit().await?;
-        stored.ok_or_else(|| StoreError::Corrupt { what: "settings", found: format!("`{key}` is missing") })
+        stored.ok_or_else(|| StoreError::Corrupt {
+            what: "settings",
+            found: format!("`{key}` is missing"),
+        })
     }
 
     /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the current
@@ -37,20 +43,26 @@ impl SettingRepository<'_> {
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
         let op = "change a setting";
         let mut tx = self.db.begin(op).await?;
-        let replaced = sql(op, "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3")
-            .bind(after)
-            .bind(key)
-            .bind(before)
-            .execute(&mut tx)
-            .await?;
+        let replaced = sql(
+            op,
+            "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3",
+        )
+        .bind(after)
+        .bind(key)
+        .bind(before)
+        .execute(&mut tx)
+        .await?;
         tx.commit_and_notify_if(replaced > 0).await?;
         Ok(replaced > 0)
     }
 }
 
 async fn fetch(executor: impl Into<SqlExecutor<'_>>, key: &str) -> Result<Option<String>> {
-    sql("read a setting", "SELECT value FROM settings WHERE key = $1")
-        .bind(key)
-        .fetch_optional(executor, |row| row.text("value"))
-        .await
+    sql(
+        "read a setting",
+        "SELECT value FROM settings WHERE key = $1",
+    )
+    .bind(key)
+    .fetch_optional(executor, |row| row.text("value"))
+    .await
 }

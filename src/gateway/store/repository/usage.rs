@@ -26,7 +26,9 @@ impl UsageRepository<'_> {
         let used = match quota {
             Quota::Groups => format!("SELECT count(*) FROM ({GROUPS}) AS own"),
             Quota::Agents => {
-                format!("SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND revoked_s IS NULL")
+                format!(
+                    "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND revoked_s IS NULL"
+                )
             }
             Quota::EnrollmentsPerDay => {
                 format!(
@@ -60,8 +62,14 @@ impl UsageRepository<'_> {
             | Quota::ApiCpuMsPerSecond
             | Quota::ApiConcurrentRequests => return Ok(0),
         };
-        let query = sql("measure a quota", format!("SELECT CAST(({used}) AS BIGINT) AS used"))
-            .bind(tenant.to_string());
-        Ok(query.fetch_optional(self.db, |row| row.number("used")).await?.unwrap_or_default())
+        let query = sql(
+            "measure a quota",
+            format!("SELECT CAST(({used}) AS BIGINT) AS used"),
+        )
+        .bind(tenant.to_string());
+        Ok(query
+            .fetch_optional(self.db, |row| row.number("used"))
+            .await?
+            .unwrap_or_default())
     }
 }

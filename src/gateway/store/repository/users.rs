@@ -4,8 +4,8 @@ use warren_core::id::UserId;
 
 use super::revocations;
 use crate::{
-    Creator, CustomerRef, GroupRef, PreviousToken, Result, Revocation, Scope, StoreError, UserRecord,
-    UserToken,
+    Creator, CustomerRef, GroupRef, PreviousToken, Result, Revocation, Scope, StoreError,
+    UserRecord, UserToken,
     clock::now_ms,
     db::{Database, DbRow, Statement, Transaction, map_unique_violation, not_found, sql},
 };
@@ -55,8 +55,13 @@ impl UserRepository<'_> {
         let mut tx = self.db.begin(op).await?;
         revocations::reject_revoked_token(&mut tx, user.token.hash).await?;
         let (customer, group) = scope_columns(&user.scope);
-        let namesake = select(op, "u.name = $1 AND coalesce(u.group_id, u.customer, '') = $2");
-        let namesake = namesake.bind(&user.name).bind(group.or(customer).unwrap_or_default());
+        let namesake = select(
+            op,
+            "u.name = $1 AND coalesce(u.group_id, u.customer, '') = $2",
+        );
+        let namesake = namesake
+            .bind(&user.name)
+            .bind(group.or(customer).unwrap_or_default());
         let Some(before) = namesake.fetch_optional(&mut tx, user_from_row).await? else {
             insert(&mut tx, op, user).await?;
             return tx.commit().await;
@@ -64,7 +69,10 @@ impl UserRepository<'_> {
         record_revocations(&mut tx, &before, Some(user)).await?;
         let query = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
                    previous_expires_s = $6 WHERE id = $7";
-        bind_token(sql(op, query).bind(user.role.into_str()), user).bind(before.id).execute(&mut tx).await?;
+        bind_token(sql(op, query).bind(user.role.into_str()), user)
+            .bind(before.id)
+            .execute(&mut tx)
+            .await?;
         tx.commit().await
     }
 
@@ -76,12 +84,16 @@ impl UserRepository<'_> {
     pub async fn update_token(self, user: &UserRecord) -> Result<()> {
         let op = "renew a user's token";
         let mut tx = self.db.begin(op).await?;
-        let before = fetch(&mut tx, user.id).await?.ok_or_else(|| not_found("user", user.id));
+        let before = fetch(&mut tx, user.id)
+            .await?
+            .ok_or_else(|| not_found("user", user.id));
         let (mut tx, before) = tx.continue_if_ok(before).await?;
         record_revocations(&mut tx, &before, Some(user)).await?;
         let query = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
                    previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
-        let update = bind_token(sql(op, query), user).bind(user.id).bind_creator(user.creator.as_ref());
+        let update = bind_token(sql(op, query), user)
+            .bind(user.id)
+            .bind_creator(user.creator.as_ref());
         update.execute(&mut tx).await?;
         tx.commit().await
     }
@@ -89,16 +101,24 @@ impl UserRepository<'_> {
     /// Lists users by scope and name.
     pub async fn list(self) -> Result<Vec<UserRecord>> {
         let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-        sql("list users", format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} {order}"))
-            .fetch_all(self.db, user_from_row)
-            .await
+        sql(
+            "list users",
+            format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} {order}"),
+        )
+        .fetch_all(self.db, user_from_row)
+        .await
     }
 
     /// Returns the user whose current token, previous token or console session has this hash, even if it has
     /// expired.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-        let query = select("find a user", "u.token_hash = $1 OR u.previous_token_hash = $1");
-        let find_user = query.bind(token_hash).fetch_optional(self.db, user_from_row);
+        let query = select(
+            "find a user",
+            "u.token_hash = $1 OR u.previous_token_hash = $1",
+        );
+        let find_user = query
+            .bind(token_hash)
+            .fetch_optional(self.db, user_from_row);
         if let Some(user) = Box::pin(find_user).await? {
             return Ok(Some(user));
         }
@@ -114,15 +134,25 @@ impl UserRepository<'_> {
     pub async fn delete(self, id: UserId, now_s: u64) -> Result<()> {
         let op = "delete a user";
         let mut tx = self.db.begin(op).await?;
-        let user = fetch(&mut tx, id).await?.ok_or_else(|| not_found("user", id));
+        let user = fetch(&mut tx, id)
+            .await?
+            .ok_or_else(|| not_found("user", id));
         let (mut tx, user) = tx.continue_if_ok(user).await?;
         record_revocations(&mut tx, &user, None).await?;
         let delete = format!(
             "DELETE FROM users WHERE id = $1 AND (NOT {IS_GLOBAL_ADMIN} OR (SELECT count(*) FROM users WHERE {IS_GLOBAL_ADMIN}) > 1)"
         );
-        if sql(op, delete).bind(id).bind(now_s).execute(&mut tx).await? == 0 {
+        if sql(op, delete)
+            .bind(id)
+            .bind(now_s)
+            .execute(&mut tx)
+            .await?
+            == 0
+        {
             tx.rollback().await?;
-            return Err(StoreError::LastAdmin { name: user.name.to_string() });
+            return Err(StoreError::LastAdmin {
+                name: user.name.to_string(),
+            });
         }
         tx.commit().await
     }
@@ -135,7 +165,8 @@ async fn record_revocations(
     after: Option<&UserRecord>,
 ) -> Result<()> {
     let lost = Revocation::of_user(before, after, now_ms());
-    let sessions = console_sessions::list_revocations(tx, before.id, after.map(|_| &lost[..])).await?;
+    let sessions =
+        console_sessions::list_revocations(tx, before.id, after.map(|_| &lost[..])).await?;
     revocations::record(tx, [lost, sessions].concat()).await
 }
 
@@ -152,7 +183,11 @@ pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Res
 
 /// Deletes a user without recording a revocation. Returns whether it existed.
 pub(super) async fn delete_row(tx: &mut Transaction, id: UserId) -> Result<bool> {
-    Ok(sql("delete a user", "DELETE FROM users WHERE id = $1").bind(id).execute(tx).await? > 0)
+    Ok(sql("delete a user", "DELETE FROM users WHERE id = $1")
+        .bind(id)
+        .execute(tx)
+        .await?
+        > 0)
 }
 
 /// Makes an API token or console session expire by `effective_s`. Returns its user, if that is earlier than
@@ -171,8 +206,15 @@ pub(super) async fn discard_token(
                    WHERE token_hash = $1 AND expires_s > $2 RETURNING user_id AS id";
     let [current, previous, session] =
         [current, previous, session].map(|text| sql(op, text).bind(&hash).bind(effective_s));
-    for update in [current.bind(&revocations::unusable_hash()), previous, session] {
-        if let Some(id) = update.fetch_optional(&mut *tx, |row| row.parse("id")).await? {
+    for update in [
+        current.bind(&revocations::unusable_hash()),
+        previous,
+        session,
+    ] {
+        if let Some(id) = update
+            .fetch_optional(&mut *tx, |row| row.parse("id"))
+            .await?
+        {
             return Ok(Some(id));
         }
     }
@@ -180,11 +222,17 @@ pub(super) async fn discard_token(
 }
 
 fn select(op: &'static str, condition: &str) -> Statement {
-    sql(op, format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} WHERE {condition}"))
+    sql(
+        op,
+        format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} WHERE {condition}"),
+    )
 }
 
 async fn fetch(tx: &mut Transaction, id: UserId) -> Result<Option<UserRecord>> {
-    select("read a user", "u.id = $1").bind(id).fetch_optional(tx, user_from_row).await
+    select("read a user", "u.id = $1")
+        .bind(id)
+        .fetch_optional(tx, user_from_row)
+        .await
 }
 
 /// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.
@@ -211,7 +259,10 @@ async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Re
         0 if matches!(user.scope, Scope::Group(_)) => {
             Err(not_found("group", user.scope.label().unwrap_or_default()))
         }
-        0 => Err(not_found("customer", user.scope.label().unwrap_or_default())),
+        0 => Err(not_found(
+            "customer",
+            user.scope.label().unwrap_or_default(),
+        )),
         _ => Ok(()),
     }
 }
@@ -247,24 +298,41 @@ impl Statement {
 
 /// Reads the columns `creator_id` and `creator_name`.
 pub(super) fn creator_from_row(row: &DbRow) -> Result<Option<Creator>> {
-    let Some(id) = row.parse_optional("creator_id")? else { return Ok(None) };
-    Ok(Some(Creator { id, name: row.text("creator_name")? }))
+    let Some(id) = row.parse_optional("creator_id")? else {
+        return Ok(None);
+    };
+    Ok(Some(Creator {
+        id,
+        name: row.text("creator_name")?,
+    }))
 }
 
 /// Reads the scope from a row that is joined with the names of its customer and group.
 pub(super) fn scope_from_row(row: &DbRow) -> Result<Scope> {
     let customer = |id, name| match row.parse_optional(id)? {
-        Some(id) => Ok::<_, StoreError>(Some(CustomerRef { id, name: row.parse(name)? })),
+        Some(id) => Ok::<_, StoreError>(Some(CustomerRef {
+            id,
+            name: row.parse(name)?,
+        })),
         None => Ok(None),
     };
-    Ok(match (row.parse_optional("group_id")?, customer("customer", "customer_name")?) {
-        (Some(id), _) => {
-            let customer = customer("owner", "owner_name")?;
-            Scope::Group(GroupRef { id, name: row.parse("group_name")?, customer })
-        }
-        (None, Some(customer)) => Scope::Customer(customer),
-        (None, None) => Scope::All,
-    })
+    Ok(
+        match (
+            row.parse_optional("group_id")?,
+            customer("customer", "customer_name")?,
+        ) {
+            (Some(id), _) => {
+                let customer = customer("owner", "owner_name")?;
+                Scope::Group(GroupRef {
+                    id,
+                    name: row.parse("group_name")?,
+                    customer,
+                })
+            }
+            (None, Some(customer)) => Scope::Customer(customer),
+            (None, None) => Scope::All,
+        },
+    )
 }
 
 fn user_from_row(row: &DbRow) -> Result<UserRecord> {

@@ -9,7 +9,8 @@ use warren_core::id::{GatewayId, WebhookId};
 
 use super::leases::LeaseRepository;
 use crate::{
-    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, EventId, EventRecord, Result,
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, EventId, EventRecord,
+    Result,
     db::{Database, DbRow, Transaction, sql},
 };
 
@@ -30,9 +31,14 @@ pub struct DeliveryRepository<'a> {
 
 impl DeliveryRepository<'_> {
     /// Returns a delivery with its event.
-    pub async fn get(self, destination: &Destination, event: EventId) -> Result<Option<DeliveryRecord>> {
-        let query =
-            sql("read a delivery", format!("{SELECT} AND d.event = $2")).bind(destination).bind(event);
+    pub async fn get(
+        self,
+        destination: &Destination,
+        event: EventId,
+    ) -> Result<Option<DeliveryRecord>> {
+        let query = sql("read a delivery", format!("{SELECT} AND d.event = $2"))
+            .bind(destination)
+            .bind(event);
         query.fetch_optional(self.db, delivery_from_row).await
     }
 
@@ -61,14 +67,20 @@ impl DeliveryRepository<'_> {
         let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' AND group_id <> '' \
             GROUP BY destination";
         let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
-        let counts: Vec<(WebhookId, u32)> =
-            sql("count pending deliveries", text).fetch_all(self.db, read).await?;
+        let counts: Vec<(WebhookId, u32)> = sql("count pending deliveries", text)
+            .fetch_all(self.db, read)
+            .await?;
         Ok(counts.into_iter().collect())
     }
 
     /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and customer.
     /// Alerts come first, first attempts come before retries, and customers take turns.
-    pub async fn list_due(self, now_ms: u64, per_customer: u32, limit: u32) -> Result<Vec<DueDelivery>> {
+    pub async fn list_due(
+        self,
+        now_ms: u64,
+        per_customer: u32,
+        limit: u32,
+    ) -> Result<Vec<DueDelivery>> {
         let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
                 SELECT d.destination, d.event, d.group_id, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
                 row_number() OVER (PARTITION BY d.destination, e.customer ORDER BY d.next_attempt_ms, d.event) AS turn \
@@ -76,7 +88,10 @@ impl DeliveryRepository<'_> {
                 JOIN events e ON e.id = d.event \
                 WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
             ) due WHERE turn <= $2 ORDER BY group_id <> '', attempts > 0, turn, next_attempt_ms, event LIMIT $3";
-        let query = sql("list due deliveries", text).bind(now_ms).bind(per_customer).bind(limit);
+        let query = sql("list due deliveries", text)
+            .bind(now_ms)
+            .bind(per_customer)
+            .bind(limit);
         query
             .bind(now_ms.saturating_add(MAX_WAIT_MS))
             .fetch_all(self.db, |row| {
@@ -93,10 +108,16 @@ impl DeliveryRepository<'_> {
 
     /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns `false` and
     /// writes nothing if `gateway` does not hold the lease.
-    pub async fn record_attempts(self, gateway: GatewayId, attempts: &[AttemptRecord]) -> Result<bool> {
+    pub async fn record_attempts(
+        self,
+        gateway: GatewayId,
+        attempts: &[AttemptRecord],
+    ) -> Result<bool> {
         let op = "record delivery attempts";
         let lease = LeaseRepository { db: self.db };
-        let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
+        let Some(mut tx) = lease.begin(op, gateway).await? else {
+            return Ok(false);
+        };
         for attempt in attempts {
             let update = "UPDATE deliveries SET state = $3, attempts = attempts + 1, next_attempt_ms = $4, \
                 last_attempt_ms = $5, last_status = $6, last_error = $7, remaining = $8 \
@@ -146,7 +167,12 @@ pub(super) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> 
             e.created_ms + $2 \
         FROM events e JOIN webhooks w ON w.customer = e.customer OR w.customer IS NULL \
         WHERE e.id = $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
-    sql("queue an event for delivery", text).bind(event).bind(RETRY_PERIOD_MS).execute(tx).await.map(drop)
+    sql("queue an event for delivery", text)
+        .bind(event)
+        .bind(RETRY_PERIOD_MS)
+        .execute(tx)
+        .await
+        .map(drop)
 }
 
 /// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled already.
@@ -158,7 +184,13 @@ pub(super) async fn schedule_oldest(
 ) -> Result<()> {
     let text = "UPDATE deliveries SET next_attempt_ms = $3 WHERE destination = $1 AND next_attempt_ms IS NULL \
         AND event = (SELECT min(event) FROM deliveries WHERE destination = $1 AND group_id = $2 AND state = 'pending')";
-    sql("schedule a delivery", text).bind(destination).bind(group).bind(now_ms).execute(tx).await.map(drop)
+    sql("schedule a delivery", text)
+        .bind(destination)
+        .bind(group)
+        .bind(now_ms)
+        .execute(tx)
+        .await
+        .map(drop)
 }
 
 pub(super) fn event_from_row(row: &DbRow) -> Result<EventRecord> {

@@ -31,17 +31,24 @@ impl WebhookRepository<'_> {
     /// Fails if its customer was deleted or already has [`MAX_WEBHOOKS`], or if the database operation fails.
     pub async fn create(self, webhook: &WebhookRecord) -> Result<()> {
         let op = "create a webhook";
-        let customer = webhook.customer.as_ref().map(|customer| customer.id.to_string());
+        let customer = webhook
+            .customer
+            .as_ref()
+            .map(|customer| customer.id.to_string());
         let mut tx = self.db.begin(op).await?;
         let count = sql(
             op,
             "SELECT count(*) AS count FROM webhooks WHERE customer = $1 OR $1 IS NULL AND customer IS NULL",
         );
-        let count =
-            count.bind(customer.clone()).fetch_optional(&mut tx, |row| row.number::<u32>("count")).await?;
+        let count = count
+            .bind(customer.clone())
+            .fetch_optional(&mut tx, |row| row.number::<u32>("count"))
+            .await?;
         if count >= Some(MAX_WEBHOOKS) {
             tx.rollback().await?;
-            return Err(StoreError::TooManyWebhooks { limit: MAX_WEBHOOKS });
+            return Err(StoreError::TooManyWebhooks {
+                limit: MAX_WEBHOOKS,
+            });
         }
         let insert = "INSERT INTO webhooks (id, customer, url, event_types, description, paused, created_s, secret, \
             previous_secret, previous_expires_s, creator_id, creator_name) \
@@ -71,12 +78,17 @@ impl WebhookRepository<'_> {
     /// Returns a webhook.
     pub async fn get(self, id: WebhookId) -> Result<Option<WebhookRecord>> {
         let query = sql("read a webhook", format!("{SELECT} WHERE w.id = $1"));
-        query.bind(id).fetch_optional(self.db, webhook_from_row).await
+        query
+            .bind(id)
+            .fetch_optional(self.db, webhook_from_row)
+            .await
     }
 
     /// Lists webhooks by ID.
     pub async fn list(self) -> Result<Vec<WebhookRecord>> {
-        sql("list webhooks", format!("{SELECT} ORDER BY w.id")).fetch_all(self.db, webhook_from_row).await
+        sql("list webhooks", format!("{SELECT} ORDER BY w.id"))
+            .fetch_all(self.db, webhook_from_row)
+            .await
     }
 
     /// Changes a webhook's settings, and makes its scheduled deliveries due at `now_ms`.
@@ -95,16 +107,27 @@ impl WebhookRepository<'_> {
             .bind_creator(change.creator.as_ref())
             .execute(&mut tx)
             .await?;
-        let expedite =
-            "UPDATE deliveries SET next_attempt_ms = $2 WHERE destination = $1 AND next_attempt_ms > $2";
-        sql(op, expedite).bind(id).bind(now_ms).execute(&mut tx).await?;
+        let expedite = "UPDATE deliveries SET next_attempt_ms = $2 WHERE destination = $1 AND next_attempt_ms > $2";
+        sql(op, expedite)
+            .bind(id)
+            .bind(now_ms)
+            .execute(&mut tx)
+            .await?;
         tx.commit().await
     }
 
     /// Replaces the encrypted signing secret, and keeps the current one until `previous_expires_s`.
-    pub async fn rotate_secret(self, id: WebhookId, secret: &str, previous_expires_s: u64) -> Result<()> {
+    pub async fn rotate_secret(
+        self,
+        id: WebhookId,
+        secret: &str,
+        previous_expires_s: u64,
+    ) -> Result<()> {
         let text = "UPDATE webhooks SET previous_secret = secret, secret = $2, previous_expires_s = $3 WHERE id = $1";
-        let rotate = sql("rotate a webhook's secret", text).bind(id).bind(secret).bind(previous_expires_s);
+        let rotate = sql("rotate a webhook's secret", text)
+            .bind(id)
+            .bind(secret)
+            .bind(previous_expires_s);
         rotate.execute(self.db).await.map(drop)
     }
 
@@ -118,25 +141,43 @@ impl WebhookRepository<'_> {
 
 pub(super) async fn delete_and_revoke(tx: &mut Transaction, id: WebhookId) -> Result<()> {
     let existed = delete_row(tx, id).await?;
-    revocations::record(tx, existed.then(|| Revocation::new(Credential::Webhook(id), None, now_ms()))).await
+    revocations::record(
+        tx,
+        existed.then(|| Revocation::new(Credential::Webhook(id), None, now_ms())),
+    )
+    .await
 }
 
 /// Deletes a webhook with its deliveries, without recording a revocation. Returns whether it existed.
 pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bool> {
-    sql(DELETE, "DELETE FROM deliveries WHERE destination = $1").bind(id).execute(&mut *tx).await?;
-    Ok(sql(DELETE, "DELETE FROM webhooks WHERE id = $1").bind(id).execute(tx).await? > 0)
+    sql(DELETE, "DELETE FROM deliveries WHERE destination = $1")
+        .bind(id)
+        .execute(&mut *tx)
+        .await?;
+    Ok(sql(DELETE, "DELETE FROM webhooks WHERE id = $1")
+        .bind(id)
+        .execute(tx)
+        .await?
+        > 0)
 }
 
 fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
     let customer = match row.parse_optional("customer")? {
-        Some(id) => Some(CustomerRef { id, name: row.parse("customer_name")? }),
+        Some(id) => Some(CustomerRef {
+            id,
+            name: row.parse("customer_name")?,
+        }),
         None => None,
     };
     Ok(WebhookRecord {
         id: row.parse("id")?,
         customer,
         url: row.text("url")?,
-        event_types: row.text("event_types")?.split_whitespace().map(str::to_owned).collect(),
+        event_types: row
+            .text("event_types")?
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
         description: row.text("description")?,
         paused: row.number::<u32>("paused")? != 0,
         created_s: row.number("created_s")?,

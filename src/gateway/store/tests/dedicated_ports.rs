@@ -7,7 +7,10 @@ use super::*;
 const QUARANTINE_S: u64 = 3_600;
 
 fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
-    let grant = |resource: &&str| ResourceGrant { group: group.id, resource: Some(name(resource)) };
+    let grant = |resource: &&str| ResourceGrant {
+        group: group.id,
+        resource: Some(name(resource)),
+    };
     CallerRecord {
         id: CallerId::from_random(number.into()),
         name: name(&format!("run-{number}")),
@@ -24,7 +27,11 @@ fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
 }
 
 fn port(port: u16, group: &GroupRecord, resource: &str) -> DedicatedPort {
-    DedicatedPort { port, group: group.id, resource: name(resource) }
+    DedicatedPort {
+        port,
+        group: group.id,
+        resource: name(resource),
+    }
 }
 
 async fn held_ports(store: &Store) -> Vec<u16> {
@@ -39,27 +46,60 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
     let other = group_record(2, "other", None);
     let claim = async |number, group: &GroupRecord, quarantine_s| {
         let claims = [port(1, group, "db")];
-        ports.save_caller(None, &caller(number, group, &["db"]), &claims, quarantine_s).await.unwrap()
+        ports
+            .save_caller(None, &caller(number, group, &["db"]), &claims, quarantine_s)
+            .await
+            .unwrap()
     };
     let PortSaveOutcome::Saved(saved) = claim(1, &acme, QUARANTINE_S).await else {
         panic!("the port is free")
     };
     assert_eq!(ports.changes_since(0).await.unwrap().records, saved);
     assert_eq!(claim(2, &acme, 0).await, PortSaveOutcome::PortTaken(1));
-    assert_eq!(store.callers().list().await.unwrap().len(), 1, "a failed claim leaves no caller behind");
+    assert_eq!(
+        store.callers().list().await.unwrap().len(),
+        1,
+        "a failed claim leaves no caller behind"
+    );
 
-    store.callers().delete(CallerId::from_random(1)).await.unwrap();
-    let released = ports.changes_since(saved[0].version + 1).await.unwrap().records;
-    assert!(matches!(released[..], [PortRecord { holder: PortHolder::Released { .. }, .. }]), "{released:?}");
+    store
+        .callers()
+        .delete(CallerId::from_random(1))
+        .await
+        .unwrap();
+    let released = ports
+        .changes_since(saved[0].version + 1)
+        .await
+        .unwrap()
+        .records;
+    assert!(
+        matches!(
+            released[..],
+            [PortRecord {
+                holder: PortHolder::Released { .. },
+                ..
+            }]
+        ),
+        "{released:?}"
+    );
     let backdate = db::sql("backdate", "UPDATE ports SET released_s = released_s - 10");
     backdate.execute(&store.database).await.unwrap();
-    assert_eq!(claim(3, &other, QUARANTINE_S).await, PortSaveOutcome::PortTaken(1));
+    assert_eq!(
+        claim(3, &other, QUARANTINE_S).await,
+        PortSaveOutcome::PortTaken(1)
+    );
     assert!(
-        matches!(claim(4, &acme, QUARANTINE_S).await, PortSaveOutcome::Saved(_)),
+        matches!(
+            claim(4, &acme, QUARANTINE_S).await,
+            PortSaveOutcome::Saved(_)
+        ),
         "the resource is the same"
     );
     ports.delete_caller(CallerId::from_random(4)).await.unwrap();
-    assert!(matches!(claim(5, &other, 0).await, PortSaveOutcome::Saved(_)), "the quarantine is over");
+    assert!(
+        matches!(claim(5, &other, 0).await, PortSaveOutcome::Saved(_)),
+        "the quarantine is over"
+    );
 }
 
 pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
@@ -67,25 +107,55 @@ pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
     let ports = fixture.store.dedicated_ports();
     let site = group_record(1, "site", None);
     store.groups().create(&site).await.unwrap();
-    let save = async |previous: Option<&CallerRecord>, caller: &CallerRecord, claims: &[(u16, &str)]| {
-        let claims: Vec<_> = claims.iter().map(|(number, resource)| port(*number, &site, resource)).collect();
-        ports.save_caller(previous, caller, &claims, QUARANTINE_S).await.unwrap()
-    };
+    let save =
+        async |previous: Option<&CallerRecord>, caller: &CallerRecord, claims: &[(u16, &str)]| {
+            let claims: Vec<_> = claims
+                .iter()
+                .map(|(number, resource)| port(*number, &site, resource))
+                .collect();
+            ports
+                .save_caller(previous, caller, &claims, QUARANTINE_S)
+                .await
+                .unwrap()
+        };
     let created = caller(1, &site, &["a", "b"]);
     save(None, &created, &[(1, "a"), (2, "b")]).await;
     let updated = caller(1, &site, &["b", "c"]);
     save(Some(&created), &updated, &[(3, "c")]).await;
     assert_eq!(held_ports(store).await, [2, 3]);
 
-    let outdated = CallerRecord { token_hash: [9; 32], ..created.clone() };
-    assert_eq!(save(Some(&created), &outdated, &[(4, "a"), (5, "b")]).await, PortSaveOutcome::CallerChanged);
-    let rotated = CallerRecord { token_hash: [9; 32], ..updated.clone() };
+    let outdated = CallerRecord {
+        token_hash: [9; 32],
+        ..created.clone()
+    };
+    assert_eq!(
+        save(Some(&created), &outdated, &[(4, "a"), (5, "b")]).await,
+        PortSaveOutcome::CallerChanged
+    );
+    let rotated = CallerRecord {
+        token_hash: [9; 32],
+        ..updated.clone()
+    };
     save(Some(&updated), &rotated, &[(4, "b"), (5, "c")]).await;
     assert_eq!(held_ports(store).await, [4, 5]);
 
-    save(None, &CallerRecord { expires_s: Some(2), ..caller(2, &site, &["a"]) }, &[(6, "a")]).await;
+    save(
+        None,
+        &CallerRecord {
+            expires_s: Some(2),
+            ..caller(2, &site, &["a"])
+        },
+        &[(6, "a")],
+    )
+    .await;
     ports.release_expired(NOW * 10).await.unwrap();
-    assert_eq!((held_ports(store).await, store.callers().list().await.unwrap().len()), (vec![4, 5], 2));
+    assert_eq!(
+        (
+            held_ports(store).await,
+            store.callers().list().await.unwrap().len()
+        ),
+        (vec![4, 5], 2)
+    );
     ports.release_expired(0).await.unwrap();
     assert_eq!(store.callers().list().await.unwrap(), [rotated]);
 
@@ -100,19 +170,35 @@ pub(super) async fn resources_and_callers_cannot_take_each_others_ports(fixture:
     store.groups().create(&site).await.unwrap();
     let lease = async |number, claimed| {
         let claims = [port(claimed, &site, "other")];
-        ports.save_caller(None, &caller(number, &site, &["other"]), &claims, 0).await.unwrap()
+        ports
+            .save_caller(None, &caller(number, &site, &["other"]), &claims, 0)
+            .await
+            .unwrap()
     };
     let (config, _) = commit(store, site.id, &Default::default(), "db", ":5000").await;
-    assert_eq!(ports.read_activity(0).await.unwrap(), None, "no port has been a dedicated one");
+    assert_eq!(
+        ports.read_activity(0).await.unwrap(),
+        None,
+        "no port has been a dedicated one"
+    );
     assert_eq!(lease(1, 5_000).await, PortSaveOutcome::PortTaken(5_000));
     commit(store, site.id, &config, "db", ":5001").await;
-    assert_eq!(lease(1, 5_000).await, PortSaveOutcome::PortTaken(5_000), "its clients may still dial it");
+    assert_eq!(
+        lease(1, 5_000).await,
+        PortSaveOutcome::PortTaken(5_000),
+        "its clients may still dial it"
+    );
 
     assert!(matches!(lease(1, 6_000).await, PortSaveOutcome::Saved(_)));
     ports.delete_caller(CallerId::from_random(1)).await.unwrap();
     assert_eq!(store.listeners().list_retired(1, 9).await.unwrap().len(), 1);
     assert_eq!(
-        store.listeners().list_retired(1, 6_000).await.unwrap().len(),
+        store
+            .listeners()
+            .list_retired(1, 6_000)
+            .await
+            .unwrap()
+            .len(),
         2,
         "it is in the resources' range"
     );

@@ -6,7 +6,11 @@ use super::*;
 
 /// Adds data to every table.
 async fn populate(store: &Store) {
-    store.settings().get_or_insert("authority", "sealed").await.unwrap();
+    store
+        .settings()
+        .get_or_insert("authority", "sealed")
+        .await
+        .unwrap();
     let acme = create_customer(store, 1, "acme").await;
     let site = group_record(1, "prod", Some(&acme));
     store.groups().create(&site).await.unwrap();
@@ -14,26 +18,59 @@ async fn populate(store: &Store) {
     let token_id = create_token(store, 1, &site, Some(9)).await;
     let one = enroll_agent(store, 1, &site, token_id).await;
     let two = enroll_agent(store, 2, &site, token_id).await;
-    store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap();
+    store
+        .agents()
+        .record_issued_certificate(one, "ab", NOW + 9, 1)
+        .await
+        .unwrap();
     store.agents().revoke(two, NOW).await.unwrap();
     store.groups().delete(gone.id, NOW).await.unwrap();
     let update = metadata::identified("x");
     store.customers().update(acme.id, &update).await.unwrap();
-    store.groups().update(site.id, &update, Some(3)).await.unwrap();
+    store
+        .groups()
+        .update(site.id, &update, Some(3))
+        .await
+        .unwrap();
     store.agents().update_metadata(one, &update).await.unwrap();
-    store.resource_metadata().update(site.id, &name("db"), &update, |_| true).await.unwrap();
+    store
+        .resource_metadata()
+        .update(site.id, &name("db"), &update, |_| true)
+        .await
+        .unwrap();
     commit(store, site.id, &Default::default(), "db", ":5000").await;
-    assert!(store.group_states().replace_site(site.id, 0, "{}").await.unwrap());
-    store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();
-    let session = UserToken { hash: [8; 32], created_s: NOW, expires_s: Some(NOW + 60) };
     assert!(
-        store.console_sessions().start_with_token(UserId::from_random(1), &[1; 32], &session).await.unwrap()
+        store
+            .group_states()
+            .replace_site(site.id, 0, "{}")
+            .await
+            .unwrap()
+    );
+    store
+        .users()
+        .create(&user_record(1, UserRole::Admin))
+        .await
+        .unwrap();
+    let session = UserToken {
+        hash: [8; 32],
+        created_s: NOW,
+        expires_s: Some(NOW + 60),
+    };
+    assert!(
+        store
+            .console_sessions()
+            .start_with_token(UserId::from_random(1), &[1; 32], &session)
+            .await
+            .unwrap()
     );
     let caller = CallerRecord {
         id: CallerId::from_random(1),
         name: name("etl"),
         scope: Scope::from(&site),
-        allow: vec![ResourceGrant { group: site.id, resource: None }],
+        allow: vec![ResourceGrant {
+            group: site.id,
+            resource: None,
+        }],
         created_s: NOW,
         token_hash: [7; 32],
         is_token_declared: false,
@@ -42,8 +79,16 @@ async fn populate(store: &Store) {
         creator: None,
         dedicated_port: Some("10.0.0.0/8,::1".parse().unwrap()),
     };
-    let port = DedicatedPort { port: 30_000, group: site.id, resource: name("db") };
-    store.dedicated_ports().save_caller(None, &caller, &[port], 0).await.unwrap();
+    let port = DedicatedPort {
+        port: 30_000,
+        group: site.id,
+        resource: name("db"),
+    };
+    store
+        .dedicated_ports()
+        .save_caller(None, &caller, &[port], 0)
+        .await
+        .unwrap();
     store.audit_log().append(&audit_entry(7)).await.unwrap();
     webhooks::create_webhook(store, 1, Some(&acme), &[]).await;
     assert!(webhooks::record(store, site.id, 0, &["a"]).await);
@@ -58,34 +103,72 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         store.groups().list().await.unwrap(),
         store.resource_metadata().list().await.unwrap(),
     );
-    let enrolled = (store.agents().list().await.unwrap(), store.agents().revocations_after(0).await.unwrap());
+    let enrolled = (
+        store.agents().list().await.unwrap(),
+        store.agents().revocations_after(0).await.unwrap(),
+    );
     let rest = store.tokens().list().await.unwrap();
     (
         settled,
         owners,
         enrolled,
         rest,
-        store.group_states().load(GroupId::from_random(1), &Arc::default()).await.unwrap(),
-        store.group_states().history(GroupId::from_random(1), 1).await.unwrap(),
-        (store.users().list().await.unwrap(), store.console_sessions().list().await.unwrap()),
+        store
+            .group_states()
+            .load(GroupId::from_random(1), &Arc::default())
+            .await
+            .unwrap(),
+        store
+            .group_states()
+            .history(GroupId::from_random(1), 1)
+            .await
+            .unwrap(),
+        (
+            store.users().list().await.unwrap(),
+            store.console_sessions().list().await.unwrap(),
+        ),
         store.callers().list().await.unwrap(),
-        store.dedicated_ports().changes_since(0).await.unwrap().records,
+        store
+            .dedicated_ports()
+            .changes_since(0)
+            .await
+            .unwrap()
+            .records,
         store.notifier().load_state().await.unwrap(),
-        (store.webhooks().list().await.unwrap(), store.deliveries().list_due(u64::MAX, 9, 9).await.unwrap()),
-        store.audit_log().query(&AuditFilter::newest(9)).await.unwrap(),
+        (
+            store.webhooks().list().await.unwrap(),
+            store.deliveries().list_due(u64::MAX, 9, 9).await.unwrap(),
+        ),
+        store
+            .audit_log()
+            .query(&AuditFilter::newest(9))
+            .await
+            .unwrap(),
     )
 }
 
 async fn assert_export_imports(from: TestStore, to: TestStore) {
     populate(&from.store).await;
-    let text = Store::open_existing(&from.location).await.unwrap().export().await.unwrap().to_text(NOW);
+    let text = Store::open_existing(&from.location)
+        .await
+        .unwrap()
+        .export()
+        .await
+        .unwrap()
+        .to_text(NOW);
     let export = StoreExport::from_text(&text).unwrap();
     let target = Store::open(&to.location).await.unwrap();
     target.import(&export).await.unwrap();
-    assert_eq!(read_everything(&to.store).await, read_everything(&from.store).await);
+    assert_eq!(
+        read_everything(&to.store).await,
+        read_everything(&from.store).await
+    );
     assert_eq!(target.export().await.unwrap(), export);
     assert!(
-        matches!(target.import(&export).await, Err(StoreError::NotEmpty { .. })),
+        matches!(
+            target.import(&export).await,
+            Err(StoreError::NotEmpty { .. })
+        ),
         "the store is no longer empty"
     );
 
@@ -93,10 +176,29 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
     let one = AgentId::from_random(1);
     let before = to.store.agents().revocations_after(0).await.unwrap();
     to.store.agents().revoke(one, NOW).await.unwrap();
-    let revocations = to.store.agents().revocations_after(before[0].number).await.unwrap();
-    assert_eq!(revocations.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [one]);
+    let revocations = to
+        .store
+        .agents()
+        .revocations_after(before[0].number)
+        .await
+        .unwrap();
+    assert_eq!(
+        revocations
+            .iter()
+            .map(|revocation| revocation.agent)
+            .collect::<Vec<_>>(),
+        [one]
+    );
     to.store.audit_log().append(&audit_entry(8)).await.unwrap();
-    assert_eq!(to.store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 3);
+    assert_eq!(
+        to.store
+            .audit_log()
+            .query(&AuditFilter::newest(9))
+            .await
+            .unwrap()
+            .len(),
+        3
+    );
 }
 
 #[tokio::test]

@@ -17,12 +17,26 @@ pub(super) async fn commit(
     resource: &str,
     listen: &str,
 ) -> (SignedConfig, CommitOutcome) {
-    let setting =
-        Setting::resource(name(resource), Resource::new("db:1".parse().unwrap()), listen.parse().unwrap());
+    let setting = Setting::resource(
+        name(resource),
+        Resource::new("db:1".parse().unwrap()),
+        listen.parse().unwrap(),
+    );
     let next = base
-        .edit(vec![setting], RevisionInput { group, id: rand::random(), ..testing::input_at(1) })
+        .edit(
+            vec![setting],
+            RevisionInput {
+                group,
+                id: rand::random(),
+                ..testing::input_at(1)
+            },
+        )
         .unwrap();
-    let outcome = store.group_states().commit(group, base, &next, vec![audit_entry(1)]).await.unwrap();
+    let outcome = store
+        .group_states()
+        .commit(group, base, &next, vec![audit_entry(1)])
+        .await
+        .unwrap();
     (next, outcome)
 }
 
@@ -31,16 +45,38 @@ pub(super) async fn one_of_concurrent_commits_wins(fixture: TestStore) {
     let group = create_group(store, 1).await.id;
     let empty = Arc::new(SignedConfig::default());
     let attempts =
-        join_all([":1", ":2", ":3", ":4"].map(|listen| commit(store, group, &empty, "db", listen))).await;
-    let won: Vec<_> =
-        attempts.iter().filter(|(_, outcome)| matches!(outcome, CommitOutcome::Committed { .. })).collect();
-    let [(winner, _)] = won[..] else { panic!("{attempts:?}") };
-    assert_eq!(store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 1);
+        join_all([":1", ":2", ":3", ":4"].map(|listen| commit(store, group, &empty, "db", listen)))
+            .await;
+    let won: Vec<_> = attempts
+        .iter()
+        .filter(|(_, outcome)| matches!(outcome, CommitOutcome::Committed { .. }))
+        .collect();
+    let [(winner, _)] = won[..] else {
+        panic!("{attempts:?}")
+    };
+    assert_eq!(
+        store
+            .audit_log()
+            .query(&AuditFilter::newest(9))
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
     // A gateway may know any of them, or a later one that the store has lost.
     let lost = testing::edited(winner, vec![Setting::Resource(name("db"), None)]);
-    for known in attempts.iter().map(|(config, _)| config).chain([&*empty, &lost]) {
+    for known in attempts
+        .iter()
+        .map(|(config, _)| config)
+        .chain([&*empty, &lost])
+    {
         assert_eq!(
-            *store.group_states().load(group, &Arc::new(known.clone())).await.unwrap().config,
+            *store
+                .group_states()
+                .load(group, &Arc::new(known.clone()))
+                .await
+                .unwrap()
+                .config,
             *winner
         );
     }
@@ -48,43 +84,90 @@ pub(super) async fn one_of_concurrent_commits_wins(fixture: TestStore) {
 
 pub(super) async fn listen_address_has_one_resource_and_history_is_bounded(fixture: TestStore) {
     let store = &fixture.store;
-    let [one, two] = [create_group(store, 1).await.id, create_group(store, 2).await.id];
+    let [one, two] = [
+        create_group(store, 1).await.id,
+        create_group(store, 2).await.id,
+    ];
     let empty = SignedConfig::default();
     let (mut config, _) = commit(store, one, &empty, "db", ":5000").await;
     let (_, taken) = commit(store, two, &empty, "web", ":5000").await;
-    assert!(matches!(&taken, CommitOutcome::AddressesTaken(names) if *names == [name("web")]), "{taken:?}");
+    assert!(
+        matches!(&taken, CommitOutcome::AddressesTaken(names) if *names == [name("web")]),
+        "{taken:?}"
+    );
     for port in 1..=110 {
-        config = commit(store, one, &config, "db", &format!(":{port}")).await.0;
+        config = commit(store, one, &config, "db", &format!(":{port}"))
+            .await
+            .0;
     }
-    assert!(matches!(commit(store, two, &empty, "web", ":5000").await.1, CommitOutcome::Committed { .. }));
-    let history = store.group_states().history(one, config.revision()).await.unwrap();
-    assert!(history.iter().map(|record| record.revision).eq((12..=111).rev()));
+    assert!(matches!(
+        commit(store, two, &empty, "web", ":5000").await.1,
+        CommitOutcome::Committed { .. }
+    ));
+    let history = store
+        .group_states()
+        .history(one, config.revision())
+        .await
+        .unwrap();
+    assert!(
+        history
+            .iter()
+            .map(|record| record.revision)
+            .eq((12..=111).rev())
+    );
 }
 
 pub(super) async fn forgotten_deletion_releases_its_row_and_address(fixture: TestStore) {
     let store = &fixture.store;
-    let [one, two] = [create_group(store, 1).await.id, create_group(store, 2).await.id];
+    let [one, two] = [
+        create_group(store, 1).await.id,
+        create_group(store, 2).await.id,
+    ];
     let empty = SignedConfig::default();
     let (backup, _) = commit(store, one, &empty, "db", ":5000").await;
     let deleted = testing::edited(&backup, vec![Setting::Resource(name("db"), None)]);
-    let site = testing::churned(&deleted, RevisionInput { group: one, ..testing::input_at(100) });
-    store.group_states().commit(one, &backup, &site, vec![audit_entry(1)]).await.unwrap();
+    let site = testing::churned(
+        &deleted,
+        RevisionInput {
+            group: one,
+            ..testing::input_at(100)
+        },
+    );
+    store
+        .group_states()
+        .commit(one, &backup, &site, vec![audit_entry(1)])
+        .await
+        .unwrap();
     for known in [backup, empty.clone()] {
-        let loaded = store.group_states().load(one, &Arc::new(known)).await.unwrap();
+        let loaded = store
+            .group_states()
+            .load(one, &Arc::new(known))
+            .await
+            .unwrap();
         assert_eq!(loaded.config.version(), site.version());
     }
-    assert!(matches!(commit(store, two, &empty, "web", ":5000").await.1, CommitOutcome::Committed { .. }));
+    assert!(matches!(
+        commit(store, two, &empty, "web", ":5000").await.1,
+        CommitOutcome::Committed { .. }
+    ));
 }
 
 pub(super) async fn one_of_concurrent_site_records_wins(fixture: TestStore) {
     let states = fixture.store.group_states();
     let group = create_group(&fixture.store, 1).await.id;
     let sites = ["a", "b", "c", "d"];
-    let saved = join_all(sites.map(async |site| states.replace_site(group, 0, site).await.unwrap())).await;
-    let winners: Vec<_> =
-        sites.into_iter().zip(saved).filter_map(|(site, won)| won.then_some(site)).collect();
+    let saved =
+        join_all(sites.map(async |site| states.replace_site(group, 0, site).await.unwrap())).await;
+    let winners: Vec<_> = sites
+        .into_iter()
+        .zip(saved)
+        .filter_map(|(site, won)| won.then_some(site))
+        .collect();
     let stored = states.load(group, &Arc::default()).await.unwrap();
-    assert_eq!((winners, stored.site_version), (vec![stored.site.as_str()], 1));
+    assert_eq!(
+        (winners, stored.site_version),
+        (vec![stored.site.as_str()], 1)
+    );
 }
 
 pub(super) async fn contacts_are_listed_for_each_live_peer(fixture: TestStore) {
@@ -92,12 +175,21 @@ pub(super) async fn contacts_are_listed_for_each_live_peer(fixture: TestStore) {
     let [me, peer] = [1, 2].map(GatewayId::from_random);
     for id in [me, peer] {
         let url = format!("https://{id}");
-        let record =
-            GatewayRecord { id, url, address: String::new(), version: String::new(), heartbeat_age_s: 0 };
+        let record = GatewayRecord {
+            id,
+            url,
+            address: String::new(),
+            version: String::new(),
+            heartbeat_age_s: 0,
+        };
         gateways.heartbeat(&record).await.unwrap();
     }
     gateways.publish_contacts(me, vec![1]).await.unwrap();
-    assert_eq!(gateways.peer_contacts(me).await.unwrap(), [Vec::<u8>::new()], "the peer has not answered");
+    assert_eq!(
+        gateways.peer_contacts(me).await.unwrap(),
+        [Vec::<u8>::new()],
+        "the peer has not answered"
+    );
     gateways.publish_contacts(peer, vec![2]).await.unwrap();
     gateways.publish_contacts(peer, vec![3]).await.unwrap();
     assert_eq!(gateways.peer_contacts(me).await.unwrap(), [vec![3_u8]]);

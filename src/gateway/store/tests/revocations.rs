@@ -10,7 +10,10 @@ use crate::{clock::now_s, repository::revocations::ReappliedRevocations};
 const LATER: u64 = 9_000_000_000;
 
 fn caller(number: u8, scope: Scope) -> CallerRecord {
-    let grant = |resource| ResourceGrant { group: GroupId::from_random(1), resource: Some(name(resource)) };
+    let grant = |resource| ResourceGrant {
+        group: GroupId::from_random(1),
+        resource: Some(name(resource)),
+    };
     CallerRecord {
         id: CallerId::from_random(number.into()),
         name: name(&format!("c{number}")),
@@ -27,20 +30,37 @@ fn caller(number: u8, scope: Scope) -> CallerRecord {
 }
 
 fn token(byte: u8) -> UserToken {
-    UserToken { hash: [byte; 32], created_s: now_s(), expires_s: Some(LATER) }
+    UserToken {
+        hash: [byte; 32],
+        created_s: now_s(),
+        expires_s: Some(LATER),
+    }
 }
 
 fn sso_user(number: u8, session: u8) -> UserRecord {
     let sso_name = Some(format!("login.example:{number}"));
-    UserRecord { sso_name, token: token(session), ..user_record(number, UserRole::Admin) }
+    UserRecord {
+        sso_name,
+        token: token(session),
+        ..user_record(number, UserRole::Admin)
+    }
 }
 
 /// Restores `backup` into a new database of the same kind, and gives it the journal in `path`.
 async fn restore(original: &TestStore, backup: &StoreExport, path: &std::path::Path) -> TestStore {
-    let restored =
-        if original.store.is_shared() { TestStore::postgres().await } else { TestStore::sqlite().await };
+    let restored = if original.store.is_shared() {
+        TestStore::postgres().await
+    } else {
+        TestStore::sqlite().await
+    };
     restored.store.import(backup).await.unwrap();
-    restored.store.revocations().journal().open_file(path).await.unwrap();
+    restored
+        .store
+        .revocations()
+        .journal()
+        .open_file(path)
+        .await
+        .unwrap();
     restored
 }
 
@@ -61,22 +81,53 @@ async fn list_access(fixture: &TestStore, now_s: u64) -> Vec<String> {
     // Later tokens have higher numbers, and a restore loses them.
     let hashes: Vec<_> = (1..100).map(|byte| [byte; 32]).collect();
     let mut access = Vec::new();
-    for (hash, (grants, _)) in store.callers().filter_valid_tokens(&hashes, now_s).await.unwrap() {
+    for (hash, (grants, _)) in store
+        .callers()
+        .filter_valid_tokens(&hashes, now_s)
+        .await
+        .unwrap()
+    {
         access.push(format!("token {} {grants:?}", hash[0]));
     }
     for (_, port) in store.dedicated_ports().list_held(None).await.unwrap() {
         access.push(format!("port {}", port.port));
     }
     for token in store.tokens().list().await.unwrap() {
-        let generation = store.groups().get(token.group).await.unwrap().unwrap().generation;
+        let generation = store
+            .groups()
+            .get(token.group)
+            .await
+            .unwrap()
+            .unwrap()
+            .generation;
         if token.state(generation, 0) == TokenState::Active {
             access.push(token.id.to_string());
         }
     }
     let agents = store.agents().list().await.unwrap();
-    access.extend(agents.iter().filter(|agent| agent.is_admitted()).map(|agent| agent.id.to_string()));
-    access.extend(store.groups().list_service_accounts().await.unwrap().into_values());
-    access.extend(store.webhooks().list().await.unwrap().iter().map(|webhook| webhook.id.to_string()));
+    access.extend(
+        agents
+            .iter()
+            .filter(|agent| agent.is_admitted())
+            .map(|agent| agent.id.to_string()),
+    );
+    access.extend(
+        store
+            .groups()
+            .list_service_accounts()
+            .await
+            .unwrap()
+            .into_values(),
+    );
+    access.extend(
+        store
+            .webhooks()
+            .list()
+            .await
+            .unwrap()
+            .iter()
+            .map(|webhook| webhook.id.to_string()),
+    );
     store.close().await;
     access
 }
@@ -99,71 +150,181 @@ async fn create_credentials(store: &Store) {
         enroll_agent(store, number as u8, group, token).await;
     }
     for group in [&site, &deleted] {
-        store.groups().set_service_accounts(group.id, &[json!("kept"), json!("removed")]).await.unwrap();
+        store
+            .groups()
+            .set_service_accounts(group.id, &[json!("kept"), json!("removed")])
+            .await
+            .unwrap();
     }
     for (number, customer) in [(1, None), (2, None), (3, Some(&acme))] {
         webhooks::create_webhook(store, number, customer, &[]).await;
     }
     for number in [1, 2, 3, 4, 5, 8] {
-        store.callers().create(&caller(number, Scope::All)).await.unwrap();
+        store
+            .callers()
+            .create(&caller(number, Scope::All))
+            .await
+            .unwrap();
     }
-    for (number, scope) in [(6, Scope::from(&deleted)), (7, Scope::Customer(acme.into()))] {
-        store.callers().create(&caller(number, scope.clone())).await.unwrap();
+    for (number, scope) in [
+        (6, Scope::from(&deleted)),
+        (7, Scope::Customer(acme.into())),
+    ] {
+        store
+            .callers()
+            .create(&caller(number, scope.clone()))
+            .await
+            .unwrap();
         store
             .users()
-            .create(&UserRecord { scope, ..user_record(number + 20, UserRole::Admin) })
+            .create(&UserRecord {
+                scope,
+                ..user_record(number + 20, UserRole::Admin)
+            })
             .await
             .unwrap();
     }
     for number in 10..=13 {
-        let port = DedicatedPort { port: number.into(), group: site.id, resource: name("db") };
-        store.dedicated_ports().save_caller(None, &leased(number), &[port], 0).await.unwrap();
+        let port = DedicatedPort {
+            port: number.into(),
+            group: site.id,
+            resource: name("db"),
+        };
+        store
+            .dedicated_ports()
+            .save_caller(None, &leased(number), &[port], 0)
+            .await
+            .unwrap();
     }
     for number in 20..=25 {
         let user = user_record(number, UserRole::Admin);
         store.users().create(&user).await.unwrap();
         let session = token(number + 20);
         assert!(
-            store.console_sessions().start_with_token(user.id, &user.token.hash, &session).await.unwrap()
+            store
+                .console_sessions()
+                .start_with_token(user.id, &user.token.hash, &session)
+                .await
+                .unwrap()
         );
     }
     for number in 30..=32 {
-        store.console_sessions().start_with_sso(&sso_user(number, number + 20)).await.unwrap();
+        store
+            .console_sessions()
+            .start_with_sso(&sso_user(number, number + 20))
+            .await
+            .unwrap();
     }
 }
 
 fn leased(number: u8) -> CallerRecord {
-    CallerRecord { dedicated_port: Some(SourceAcl::Open), ..caller(number, Scope::All) }
+    CallerRecord {
+        dedicated_port: Some(SourceAcl::Open),
+        ..caller(number, Scope::All)
+    }
 }
 
 async fn revoke_credentials(store: &Store) {
-    store.agents().revoke(AgentId::from_random(2), NOW).await.unwrap();
-    store.tokens().revoke(TokenId::from_random(2), NOW).await.unwrap();
-    store.tokens().invalidate_all(GroupId::from_random(2)).await.unwrap();
-    store.groups().delete(GroupId::from_random(3), NOW).await.unwrap();
-    store.customers().delete(CustomerId::from_random(1), NOW).await.unwrap();
-    store.groups().set_service_accounts(GroupId::from_random(1), &[json!("kept")]).await.unwrap();
-    store.webhooks().delete(WebhookId::from_random(2)).await.unwrap();
+    store
+        .agents()
+        .revoke(AgentId::from_random(2), NOW)
+        .await
+        .unwrap();
+    store
+        .tokens()
+        .revoke(TokenId::from_random(2), NOW)
+        .await
+        .unwrap();
+    store
+        .tokens()
+        .invalidate_all(GroupId::from_random(2))
+        .await
+        .unwrap();
+    store
+        .groups()
+        .delete(GroupId::from_random(3), NOW)
+        .await
+        .unwrap();
+    store
+        .customers()
+        .delete(CustomerId::from_random(1), NOW)
+        .await
+        .unwrap();
+    store
+        .groups()
+        .set_service_accounts(GroupId::from_random(1), &[json!("kept")])
+        .await
+        .unwrap();
+    store
+        .webhooks()
+        .delete(WebhookId::from_random(2))
+        .await
+        .unwrap();
 
-    let without_db = |caller: CallerRecord| CallerRecord { allow: caller.allow[1..].to_vec(), ..caller };
-    let with_new_token =
-        |caller: CallerRecord| CallerRecord { token_hash: [caller.token_hash[0] + 100; 32], ..caller };
+    let without_db = |caller: CallerRecord| CallerRecord {
+        allow: caller.allow[1..].to_vec(),
+        ..caller
+    };
+    let with_new_token = |caller: CallerRecord| CallerRecord {
+        token_hash: [caller.token_hash[0] + 100; 32],
+        ..caller
+    };
     let callers = store.callers();
     let ports = store.dedicated_ports();
     callers.delete(CallerId::from_random(2)).await.unwrap();
-    callers.rotate_token(&with_new_token(caller(3, Scope::All))).await.unwrap();
-    callers.update(&without_db(caller(4, Scope::All))).await.unwrap();
-    callers.update(&CallerRecord { expires_s: Some(now_s() + 600), ..caller(5, Scope::All) }).await.unwrap();
+    callers
+        .rotate_token(&with_new_token(caller(3, Scope::All)))
+        .await
+        .unwrap();
+    callers
+        .update(&without_db(caller(4, Scope::All)))
+        .await
+        .unwrap();
+    callers
+        .update(&CallerRecord {
+            expires_s: Some(now_s() + 600),
+            ..caller(5, Scope::All)
+        })
+        .await
+        .unwrap();
     for group in [1, 2] {
-        let allow = vec![ResourceGrant { group: GroupId::from_random(group), resource: None }];
-        callers.update(&CallerRecord { allow, ..caller(8, Scope::All) }).await.unwrap();
+        let allow = vec![ResourceGrant {
+            group: GroupId::from_random(group),
+            resource: None,
+        }];
+        callers
+            .update(&CallerRecord {
+                allow,
+                ..caller(8, Scope::All)
+            })
+            .await
+            .unwrap();
     }
-    callers.update(&CallerRecord { allow: Vec::new(), ..caller(8, Scope::All) }).await.unwrap();
-    ports.delete_caller(CallerId::from_random(11)).await.unwrap();
-    ports.save_caller(Some(&leased(12)), &with_new_token(leased(12)), &[], 0).await.unwrap();
-    ports.save_caller(Some(&leased(13)), &without_db(leased(13)), &[], 0).await.unwrap();
+    callers
+        .update(&CallerRecord {
+            allow: Vec::new(),
+            ..caller(8, Scope::All)
+        })
+        .await
+        .unwrap();
+    ports
+        .delete_caller(CallerId::from_random(11))
+        .await
+        .unwrap();
+    ports
+        .save_caller(Some(&leased(12)), &with_new_token(leased(12)), &[], 0)
+        .await
+        .unwrap();
+    ports
+        .save_caller(Some(&leased(13)), &without_db(leased(13)), &[], 0)
+        .await
+        .unwrap();
 
-    store.users().delete(UserId::from_random(21), NOW).await.unwrap();
+    store
+        .users()
+        .delete(UserId::from_random(21), NOW)
+        .await
+        .unwrap();
     for (number, overlap_s) in [(22, 0), (23, 600)] {
         let mut user = user_record(number, UserRole::Admin);
         user.rotate_token(token(number + 100), overlap_s);
@@ -171,13 +332,23 @@ async fn revoke_credentials(store: &Store) {
     }
     store
         .users()
-        .upsert(&UserRecord { token: token(124), ..user_record(24, UserRole::Admin) })
+        .upsert(&UserRecord {
+            token: token(124),
+            ..user_record(24, UserRole::Admin)
+        })
         .await
         .unwrap();
     store.console_sessions().end(&[45; 32]).await.unwrap();
     store.console_sessions().end(&[51; 32]).await.unwrap();
-    let demoted = UserRecord { role: UserRole::Viewer, ..sso_user(32, 152) };
-    store.console_sessions().start_with_sso(&demoted).await.unwrap();
+    let demoted = UserRecord {
+        role: UserRole::Viewer,
+        ..sso_user(32, 152)
+    };
+    store
+        .console_sessions()
+        .start_with_sso(&demoted)
+        .await
+        .unwrap();
 }
 
 pub(super) async fn every_revocation_is_applied_again_after_a_restore(fixture: TestStore) {
@@ -189,31 +360,64 @@ pub(super) async fn every_revocation_is_applied_again_after_a_restore(fixture: T
     let peer = Store::open(&fixture.location).await.unwrap();
     peer.revocations().journal().open_file(&path).await.unwrap();
     Box::pin(revoke_credentials(&fixture.store)).await;
-    assert_eq!(peer.revocations().sync().await.unwrap(), ReappliedRevocations::default());
+    assert_eq!(
+        peer.revocations().sync().await.unwrap(),
+        ReappliedRevocations::default()
+    );
 
     let restored = restore(&fixture, &backup, &path).await;
     let now_s = now_s();
-    assert_ne!(list_access(&restored, now_s).await, list_access(&fixture, now_s).await);
+    assert_ne!(
+        list_access(&restored, now_s).await,
+        list_access(&fixture, now_s).await
+    );
     let changes = sync_all(&restored.store).await;
-    assert!(changes.contains(&format!("- token of caller {}", CallerId::from_random(3))), "{changes:?}");
+    assert!(
+        changes.contains(&format!("- token of caller {}", CallerId::from_random(3))),
+        "{changes:?}"
+    );
     // The second time is after the overlap and the shortened lifetime.
     for at_s in [now_s, now_s + 601] {
-        assert_eq!(list_access(&restored, at_s).await, list_access(&fixture, at_s).await);
+        assert_eq!(
+            list_access(&restored, at_s).await,
+            list_access(&fixture, at_s).await
+        );
     }
 
     // Access that is given again afterward stays.
-    restored.store.callers().update(&caller(4, Scope::All)).await.unwrap();
+    restored
+        .store
+        .callers()
+        .update(&caller(4, Scope::All))
+        .await
+        .unwrap();
     let restarted = Store::open(&restored.location).await.unwrap();
-    restarted.revocations().journal().open_file(&path).await.unwrap();
-    assert_eq!(restarted.revocations().sync().await.unwrap(), ReappliedRevocations::default());
-    assert_eq!(restarted.callers().get_by_token(&[4; 32]).await.unwrap(), Some(caller(4, Scope::All)));
+    restarted
+        .revocations()
+        .journal()
+        .open_file(&path)
+        .await
+        .unwrap();
+    assert_eq!(
+        restarted.revocations().sync().await.unwrap(),
+        ReappliedRevocations::default()
+    );
+    assert_eq!(
+        restarted.callers().get_by_token(&[4; 32]).await.unwrap(),
+        Some(caller(4, Scope::All))
+    );
 }
 
 pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixture: TestStore) {
     let store = &fixture.store;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
-    store.revocations().journal().open_file(&path).await.unwrap();
+    store
+        .revocations()
+        .journal()
+        .open_file(&path)
+        .await
+        .unwrap();
     let site = create_group(store, 1).await;
     let token = create_registration_token(store, 1, &site).await;
     let known = enroll_agent(store, 3, &site, token).await;
@@ -228,7 +432,13 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
     let restored = restore(&fixture, &backup, &path).await;
     let agents = restored.store.agents();
     assert!(agents.get(known).await.unwrap().unwrap().is_revoked());
-    assert_eq!(agents.enroll(&new_agent(2, &site), token, NOW).await.unwrap(), Err(EnrollRejection::Revoked));
+    assert_eq!(
+        agents
+            .enroll(&new_agent(2, &site), token, NOW)
+            .await
+            .unwrap(),
+        Err(EnrollRejection::Revoked)
+    );
     let forgotten = ForgottenAgent {
         id,
         group: site.id,
@@ -238,14 +448,23 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
         allow_relay: false,
     };
     agents.adopt(&forgotten, NOW).await.unwrap();
-    assert_eq!(agents.get(id).await.unwrap().unwrap().revoked_s(), Some(NOW));
+    assert_eq!(
+        agents.get(id).await.unwrap().unwrap().revoked_s(),
+        Some(NOW)
+    );
 }
 
 pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {
     let callers = fixture.store.callers();
-    let expiring = |number| CallerRecord { expires_s: Some(LATER), ..caller(number, Scope::All) };
-    let declared =
-        |number, byte| CallerRecord { token_hash: [byte; 32], is_token_declared: true, ..expiring(number) };
+    let expiring = |number| CallerRecord {
+        expires_s: Some(LATER),
+        ..caller(number, Scope::All)
+    };
+    let declared = |number, byte| CallerRecord {
+        token_hash: [byte; 32],
+        is_token_declared: true,
+        ..expiring(number)
+    };
     for caller in [expiring(1), declared(2, 2), expiring(3), declared(4, 4)] {
         callers.create(&caller).await.unwrap();
     }
@@ -255,16 +474,32 @@ pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {
         callers.delete(CallerId::from_random(number)).await.unwrap();
     }
     callers.delete_for_rename(&declared(4, 4)).await.unwrap();
-    fixture.store.revocations().delete_expired(LATER).await.unwrap();
+    fixture
+        .store
+        .revocations()
+        .delete_expired(LATER)
+        .await
+        .unwrap();
 
     // Another gateway has only the table.
     let peer = Store::open(&fixture.location).await.unwrap();
-    assert!(matches!(peer.callers().create(&declared(5, 1)).await, Err(StoreError::TokenRevoked)));
-    assert!(matches!(peer.callers().rotate_token(&declared(2, 1)).await, Err(StoreError::TokenRevoked)));
+    assert!(matches!(
+        peer.callers().create(&declared(5, 1)).await,
+        Err(StoreError::TokenRevoked)
+    ));
+    assert!(matches!(
+        peer.callers().rotate_token(&declared(2, 1)).await,
+        Err(StoreError::TokenRevoked)
+    ));
     peer.callers().create(&declared(5, 4)).await.unwrap();
     peer.revocations().sync().await.unwrap();
     for store in [&fixture.store, &peer] {
-        let is_known = |byte| store.revocations().journal().contains(&Credential::Token([byte; 32]));
+        let is_known = |byte| {
+            store
+                .revocations()
+                .journal()
+                .contains(&Credential::Token([byte; 32]))
+        };
         assert_eq!(
             [1, 3].map(is_known),
             [true, false],

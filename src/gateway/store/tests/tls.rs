@@ -13,19 +13,31 @@ use super::*;
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn connection_verifies_tls_and_hides_password() {
-    let server = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+    let server = Postgres::start(&[
+        "listen_addresses=127.0.0.1",
+        "password_encryption=scram-sha-256",
+    ]);
     let dir = tempfile::tempdir().unwrap();
     let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
     let root = dir.path().join("root.pem");
     fs::write(&root, authority.bundle_pem()).unwrap();
     let names = ["localhost".to_owned()];
     let lifetime = Duration::from_secs(3_600);
-    let (issued, key) =
-        authority.issue_gateway(GatewayId::from_random(1), &names, SystemTime::now(), lifetime).unwrap();
-    let [cert_path, key_path] = ["server.crt", "server.key"].map(|file| server.data_dir().join(file));
+    let (issued, key) = authority
+        .issue_gateway(
+            GatewayId::from_random(1),
+            &names,
+            SystemTime::now(),
+            lifetime,
+        )
+        .unwrap();
+    let [cert_path, key_path] =
+        ["server.crt", "server.key"].map(|file| server.data_dir().join(file));
     fs::write(&cert_path, &issued.pem).unwrap();
     key.save(&key_path).unwrap();
-    [cert_path, key_path].iter().for_each(|path| server.chown_to_server_user(path));
+    [cert_path, key_path]
+        .iter()
+        .for_each(|path| server.chown_to_server_user(path));
     let hba = "local all all trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n";
     fs::write(server.data_dir().join("pg_hba.conf"), hba).unwrap();
     server.sql("ALTER ROLE warren PASSWORD 'open sesame'");
@@ -54,15 +66,28 @@ async fn connection_verifies_tls_and_hides_password() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         opened = open(url("localhost", &checked), good).await;
     }
-    opened.unwrap().settings().get_or_insert("k", "one").await.unwrap();
+    opened
+        .unwrap()
+        .settings()
+        .get_or_insert("k", "one")
+        .await
+        .unwrap();
 
-    let rejected = open(url("localhost", &checked), Some("shut sesame")).await.unwrap_err();
+    let rejected = open(url("localhost", &checked), Some("shut sesame"))
+        .await
+        .unwrap_err();
     assert!(matches!(rejected, StoreError::Open { .. }), "{rejected:?}");
     let output = format!("{rejected:?} {}", server.log());
-    assert!(!output.contains("shut sesame") && !format!("{rejected}").contains("sesame"), "{output}");
+    assert!(
+        !output.contains("shut sesame") && !format!("{rejected}").contains("sesame"),
+        "{output}"
+    );
     let other_name = open(url("127.0.0.1", &checked), good).await;
     let other_name = error_chain(&other_name.unwrap_err());
-    assert!(other_name.contains("does not match the hostname `127.0.0.1` (it is valid for "), "{other_name}");
+    assert!(
+        other_name.contains("does not match the hostname `127.0.0.1` (it is valid for "),
+        "{other_name}"
+    );
     let unknown_root = open(url("localhost", "sslmode=verify-full"), good).await;
     let unknown_root = error_chain(&unknown_root.unwrap_err());
     assert!(
@@ -75,9 +100,13 @@ async fn connection_verifies_tls_and_hides_password() {
     // A running store picks up a rotated password.
     let file = dir.path().join("password");
     fs::write(&file, "open sesame\n").unwrap();
-    let with_file =
-        url("localhost", &checked).parse::<PostgresUrl>().unwrap().with_password_file(file.clone());
-    let store = Store::open(&StoreLocation::Postgres(with_file)).await.unwrap();
+    let with_file = url("localhost", &checked)
+        .parse::<PostgresUrl>()
+        .unwrap()
+        .with_password_file(file.clone());
+    let store = Store::open(&StoreLocation::Postgres(with_file))
+        .await
+        .unwrap();
     fs::write(&file, "new sesame\n").unwrap();
     server.sql("ALTER ROLE warren PASSWORD 'new sesame'");
     server.sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 't'");

@@ -31,7 +31,11 @@ pub(super) async fn create_webhook(
 }
 
 fn change(group: GroupId, version: u64, kinds: &[&'static str]) -> [LifecycleChange; 1] {
-    let event = |kind: &&'static str| NewEvent { kind, subject: String::new(), data: "{}".to_owned() };
+    let event = |kind: &&'static str| NewEvent {
+        kind,
+        subject: String::new(),
+        data: "{}".to_owned(),
+    };
     [LifecycleChange {
         group,
         version,
@@ -40,11 +44,21 @@ fn change(group: GroupId, version: u64, kinds: &[&'static str]) -> [LifecycleCha
     }]
 }
 
-pub(super) async fn record(store: &Store, group: GroupId, version: u64, kinds: &[&'static str]) -> bool {
+pub(super) async fn record(
+    store: &Store,
+    group: GroupId,
+    version: u64,
+    kinds: &[&'static str],
+) -> bool {
     assert!(store.lease().acquire(GATEWAY, 600).await.unwrap());
     store
         .lifecycle_events()
-        .record(GATEWAY, "https://gateway", &change(group, version, kinds), NOW_MS)
+        .record(
+            GATEWAY,
+            "https://gateway",
+            &change(group, version, kinds),
+            NOW_MS,
+        )
         .await
         .unwrap()
 }
@@ -52,10 +66,26 @@ pub(super) async fn record(store: &Store, group: GroupId, version: u64, kinds: &
 /// Queues an alert notification for the receiver `ops`. The caller must have the lease.
 pub(super) async fn notify(store: &Store, data: &str) -> Destination {
     let destination = Destination::Receiver(name("ops"));
-    let event = EventRecord { data: data.to_owned(), created_ms: NOW_MS, ..EventRecord::default() };
-    let notifications = [(destination.clone(), DeliveryRecord { event, ..DeliveryRecord::default() })];
+    let event = EventRecord {
+        data: data.to_owned(),
+        created_ms: NOW_MS,
+        ..EventRecord::default()
+    };
+    let notifications = [(
+        destination.clone(),
+        DeliveryRecord {
+            event,
+            ..DeliveryRecord::default()
+        },
+    )];
     let state = BTreeMap::from([("group/".to_owned(), data.to_owned())]);
-    assert!(store.notifier().save_state(GATEWAY, &BTreeMap::new(), &state, &notifications).await.unwrap());
+    assert!(
+        store
+            .notifier()
+            .save_state(GATEWAY, &BTreeMap::new(), &state, &notifications)
+            .await
+            .unwrap()
+    );
     destination
 }
 
@@ -67,14 +97,31 @@ async fn create_site(store: &Store, number: u64, customer: Option<&CustomerRecor
 
 /// Returns the types of a webhook's deliveries, oldest first.
 async fn queued(store: &Store, webhook: WebhookId) -> Vec<String> {
-    let deliveries = store.deliveries().list(&Destination::Webhook(webhook), None, None, 99).await.unwrap();
-    deliveries.into_iter().rev().map(|delivery| delivery.event.kind).collect()
+    let deliveries = store
+        .deliveries()
+        .list(&Destination::Webhook(webhook), None, None, 99)
+        .await
+        .unwrap();
+    deliveries
+        .into_iter()
+        .rev()
+        .map(|delivery| delivery.event.kind)
+        .collect()
 }
 
 async fn due(store: &Store, now_ms: u64) -> Vec<String> {
     let mut kinds = Vec::new();
     for due in store.deliveries().list_due(now_ms, 9, 9).await.unwrap() {
-        kinds.push(store.deliveries().get(&due.destination, due.event).await.unwrap().unwrap().event.kind);
+        kinds.push(
+            store
+                .deliveries()
+                .get(&due.destination, due.event)
+                .await
+                .unwrap()
+                .unwrap()
+                .event
+                .kind,
+        );
     }
     kinds.sort();
     kinds
@@ -95,7 +142,11 @@ pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStor
         assert!(record(store, group, 0, &[kind]).await);
     }
     assert_eq!(
-        [queued(store, to_acme).await, queued(store, to_zulu).await, queued(store, filtered).await],
+        [
+            queued(store, to_acme).await,
+            queued(store, to_zulu).await,
+            queued(store, filtered).await
+        ],
         [["a"], ["z"], ["a"]]
     );
 
@@ -105,14 +156,33 @@ pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStor
     let namesake = create_customer(store, 3, "acme").await;
     let of_namesake = create_site(store, 4, Some(&namesake)).await;
     let to_namesake = create_webhook(store, 5, Some(&namesake), &[]).await;
-    assert_eq!(store.lifecycle_events().list_deleted_groups().await.unwrap(), [of_acme]);
-    assert!(record(store, of_acme, 1, &["old"]).await && record(store, of_namesake, 0, &["new"]).await);
+    assert_eq!(
+        store
+            .lifecycle_events()
+            .list_deleted_groups()
+            .await
+            .unwrap(),
+        [of_acme]
+    );
+    assert!(
+        record(store, of_acme, 1, &["old"]).await && record(store, of_namesake, 0, &["new"]).await
+    );
     assert_eq!(queued(store, to_namesake).await, ["new"]);
     assert_eq!(queued(store, global).await, ["a", "z", "u", "old", "new"]);
     assert_eq!(store.webhooks().get(to_acme).await.unwrap(), None);
-    let filter = EventFilter { scope: Scope::Customer(namesake.into()), ..EventFilter::oldest(9) };
-    assert_eq!(store.lifecycle_events().list(&filter).await.unwrap().len(), 1);
-    let subjects = store.lifecycle_events().read_subjects(of_acme, &[]).await.unwrap();
+    let filter = EventFilter {
+        scope: Scope::Customer(namesake.into()),
+        ..EventFilter::oldest(9)
+    };
+    assert_eq!(
+        store.lifecycle_events().list(&filter).await.unwrap().len(),
+        1
+    );
+    let subjects = store
+        .lifecycle_events()
+        .read_subjects(of_acme, &[])
+        .await
+        .unwrap();
     assert_eq!(subjects.customer.unwrap().id, acme.id.to_string());
 }
 
@@ -121,16 +191,33 @@ pub(super) async fn event_is_recorded_once_and_only_by_the_lease_holder(fixture:
     let group = create_site(store, 1, None).await;
     let events = store.lifecycle_events();
     assert!(record(store, group, 0, &["a"]).await);
-    assert!(!record(store, group, 0, &["a"]).await, "the state has changed");
+    assert!(
+        !record(store, group, 0, &["a"]).await,
+        "the state has changed"
+    );
     if store.is_shared() {
         assert!(
-            !events.record(GatewayId::from_random(2), "", &change(group, 1, &["b"]), NOW_MS).await.unwrap()
+            !events
+                .record(
+                    GatewayId::from_random(2),
+                    "",
+                    &change(group, 1, &["b"]),
+                    NOW_MS
+                )
+                .await
+                .unwrap()
         );
     }
     store.groups().delete(group, NOW).await.unwrap();
-    let last = change(group, 1, &["deleted"]).map(|change| LifecycleChange { state: None, ..change });
+    let last = change(group, 1, &["deleted"]).map(|change| LifecycleChange {
+        state: None,
+        ..change
+    });
     assert!(events.record(GATEWAY, "", &last, NOW_MS).await.unwrap());
-    assert!(!record(store, group, 0, &["late"]).await, "a deleted group has no further events");
+    assert!(
+        !record(store, group, 0, &["late"]).await,
+        "a deleted group has no further events"
+    );
     assert!(events.list_deleted_groups().await.unwrap().is_empty());
     assert_eq!(events.list(&EventFilter::oldest(9)).await.unwrap().len(), 2);
 }
@@ -141,7 +228,10 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
     let one = create_site(store, 1, Some(&acme)).await;
     let two = create_site(store, 2, None).await;
     let webhook = create_webhook(store, 1, None, &[]).await;
-    assert!(record(store, one, 0, &["a1", "a2", "a3", "a4"]).await && record(store, two, 0, &["b1"]).await);
+    assert!(
+        record(store, one, 0, &["a1", "a2", "a3", "a4"]).await
+            && record(store, two, 0, &["b1"]).await
+    );
     let ids: Vec<_> = store
         .lifecycle_events()
         .list(&EventFilter::oldest(9))
@@ -161,24 +251,50 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
             error: String::new(),
             remaining: Vec::new(),
         };
-        assert!(store.deliveries().record_attempts(GATEWAY, &[attempt]).await.unwrap());
+        assert!(
+            store
+                .deliveries()
+                .record_attempts(GATEWAY, &[attempt])
+                .await
+                .unwrap()
+        );
     };
     assert_eq!(due(store, NOW_MS).await, ["a1", "b1"]);
     finish(ids[0], DeliveryState::Pending, Some(NOW_MS + 9)).await;
     assert_eq!(due(store, NOW_MS).await, ["b1"]);
     for (paused, expected) in [(true, 0), (false, 2)] {
-        let change = WebhookChange { paused: Some(paused), ..WebhookChange::default() };
-        store.webhooks().update(webhook, &change, NOW_MS).await.unwrap();
+        let change = WebhookChange {
+            paused: Some(paused),
+            ..WebhookChange::default()
+        };
+        store
+            .webhooks()
+            .update(webhook, &change, NOW_MS)
+            .await
+            .unwrap();
         assert_eq!(due(store, NOW_MS).await.len(), expected);
     }
     finish(ids[0], DeliveryState::Failed, None).await;
     assert_eq!(due(store, NOW_MS).await, ["a2", "b1"]);
-    store.deliveries().retry(&Destination::Webhook(webhook), ids[0], NOW_MS).await.unwrap();
+    store
+        .deliveries()
+        .retry(&Destination::Webhook(webhook), ids[0], NOW_MS)
+        .await
+        .unwrap();
     assert_eq!(due(store, NOW_MS).await, ["a1", "a2", "b1"]);
 
     // A customer with too many events loses only its own.
-    let prune = async |before_ms| store.lifecycle_events().prune(before_ms, 2, NOW_MS).await.unwrap();
-    assert_eq!((prune(0).await.pending_deliveries, prune(0).await.events), (2, 0));
+    let prune = async |before_ms| {
+        store
+            .lifecycle_events()
+            .prune(before_ms, 2, NOW_MS)
+            .await
+            .unwrap()
+    };
+    assert_eq!(
+        (prune(0).await.pending_deliveries, prune(0).await.events),
+        (2, 0)
+    );
     assert_eq!(due(store, NOW_MS).await, ["a3", "b1"]);
     assert_eq!(prune(NOW_MS + 1_000).await.events, 3);
     assert!(store.deliveries().count_pending().await.unwrap().is_empty());
@@ -193,12 +309,30 @@ pub(super) async fn alerts_share_the_outbox_but_reach_only_their_receiver(fixtur
     let ops = notify(store, "first").await;
     notify(store, "second").await;
     assert_eq!(queued(store, webhook).await, ["a"]);
-    assert_eq!(store.lifecycle_events().list(&EventFilter::oldest(9)).await.unwrap().len(), 1);
-    assert_eq!(deliveries.count_pending().await.unwrap(), BTreeMap::from([(webhook, 1)]));
-    assert_eq!(due(store, NOW_MS).await, ["a", "warren.alert"], "the second waits for the first");
+    assert_eq!(
+        store
+            .lifecycle_events()
+            .list(&EventFilter::oldest(9))
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
+    assert_eq!(
+        deliveries.count_pending().await.unwrap(),
+        BTreeMap::from([(webhook, 1)])
+    );
+    assert_eq!(
+        due(store, NOW_MS).await,
+        ["a", "warren.alert"],
+        "the second waits for the first"
+    );
 
     let first = deliveries.list_due(NOW_MS, 9, 1).await.unwrap().remove(0);
-    assert!(first.destination == ops && first.is_global, "alerts come first: {first:?}");
+    assert!(
+        first.destination == ops && first.is_global,
+        "alerts come first: {first:?}"
+    );
     let attempt = AttemptRecord {
         destination: ops.clone(),
         event: first.event,
@@ -209,11 +343,41 @@ pub(super) async fn alerts_share_the_outbox_but_reach_only_their_receiver(fixtur
         error: "greylisted".to_owned(),
         remaining: vec!["a@x".to_owned(), "b@x".to_owned()],
     };
-    assert!(deliveries.record_attempts(GATEWAY, std::slice::from_ref(&attempt)).await.unwrap());
-    assert_eq!(deliveries.get(&ops, first.event).await.unwrap().unwrap().remaining, attempt.remaining);
+    assert!(
+        deliveries
+            .record_attempts(GATEWAY, std::slice::from_ref(&attempt))
+            .await
+            .unwrap()
+    );
+    assert_eq!(
+        deliveries
+            .get(&ops, first.event)
+            .await
+            .unwrap()
+            .unwrap()
+            .remaining,
+        attempt.remaining
+    );
     assert_eq!(due(store, NOW_MS).await, ["a"]);
-    assert_eq!(due(store, NOW_MS - 86_400_000).await.len(), 2, "the clock was set back");
+    assert_eq!(
+        due(store, NOW_MS - 86_400_000).await.len(),
+        2,
+        "the clock was set back"
+    );
 
-    assert_eq!(store.lifecycle_events().prune(NOW_MS + 1_000, 9, NOW_MS).await.unwrap().events, 2);
-    assert_eq!(deliveries.list(&ops, None, None, 9).await.unwrap()[0].event.data, "second");
+    assert_eq!(
+        store
+            .lifecycle_events()
+            .prune(NOW_MS + 1_000, 9, NOW_MS)
+            .await
+            .unwrap()
+            .events,
+        2
+    );
+    assert_eq!(
+        deliveries.list(&ops, None, None, 9).await.unwrap()[0]
+            .event
+            .data,
+        "second"
+    );
 }

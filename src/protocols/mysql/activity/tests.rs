@@ -22,7 +22,12 @@ fn eof(status: u16) -> Vec<u8> {
 }
 
 fn packets(sequence_id: u8, payloads: &[&[u8]]) -> Bytes {
-    payloads.iter().map(|payload| packet::encode(sequence_id, payload)).collect::<Vec<_>>().concat().into()
+    payloads
+        .iter()
+        .map(|payload| packet::encode(sequence_id, payload))
+        .collect::<Vec<_>>()
+        .concat()
+        .into()
 }
 
 fn client(payloads: &[&[u8]], expected: Activity) -> Step {
@@ -46,7 +51,12 @@ fn session_is_idle_only_between_transactions() {
     assert_eq!(logged_in().activity(), RequestExpected);
     assert_steps(
         logged_in,
-        &[query(), server(&[&ok(AUTO | STATUS_IN_TRANS)], Busy), query(), server(&[&ok(AUTO)], Idle)],
+        &[
+            query(),
+            server(&[&ok(AUTO | STATUS_IN_TRANS)], Busy),
+            query(),
+            server(&[&ok(AUTO)], Idle),
+        ],
     );
 }
 
@@ -55,28 +65,59 @@ fn without_autocommit_only_the_end_of_a_transaction_is_idle() {
     assert_steps(logged_in, &[query(), server(&[&ok(0)], RequestExpected)]);
     assert_steps(
         logged_in,
-        &[query(), server(&[&ok(STATUS_IN_TRANS)], Busy), query(), server(&[&ok(0)], Idle)],
+        &[
+            query(),
+            server(&[&ok(STATUS_IN_TRANS)], Busy),
+            query(),
+            server(&[&ok(0)], Idle),
+        ],
     );
 }
 
 #[test]
 fn failed_statement_is_busy_until_the_next_status() {
     let ping = client(&[&[COM_PING]], Busy);
-    assert_steps(logged_in, &[query(), server(&[ERROR], Busy), ping, server(&[&ok(AUTO)], RequestExpected)]);
+    assert_steps(
+        logged_in,
+        &[
+            query(),
+            server(&[ERROR], Busy),
+            ping,
+            server(&[&ok(AUTO)], RequestExpected),
+        ],
+    );
 }
 
 #[test]
 fn every_result_of_every_pipelined_statement_is_awaited() {
     let more = AUTO | STATUS_MORE_RESULTS_EXISTS;
     let progress = b"\xff\xff\xff\x01";
-    let response: &[&[u8]] = &[&[1], COLUMN, &eof(more), ROW, &eof(more), &ok(AUTO), progress, &ok(AUTO)];
-    assert_steps(logged_in, &[client(&[QUERY, QUERY], Busy), server(response, Idle)]);
+    let response: &[&[u8]] = &[
+        &[1],
+        COLUMN,
+        &eof(more),
+        ROW,
+        &eof(more),
+        &ok(AUTO),
+        progress,
+        &ok(AUTO),
+    ];
+    assert_steps(
+        logged_in,
+        &[client(&[QUERY, QUERY], Busy), server(response, Idle)],
+    );
 }
 
 #[test]
 fn result_ends_with_its_first_terminator_if_eof_is_deprecated() {
     let tracker = || MysqlTracker::new(capability::DEPRECATE_EOF, &ok(AUTO));
-    assert_steps(tracker, &[query(), server(&[&[1], COLUMN, ROW, b"\xfe\0\0\x02\0\0\0"], Idle)]);
+    assert_steps(
+        tracker,
+        &[
+            query(),
+            server(&[&[1], COLUMN, ROW, b"\xfe\0\0\x02\0\0\0"], Idle),
+        ],
+    );
 }
 
 #[test]
@@ -87,7 +128,10 @@ fn prepared_statement_is_busy_while_it_has_long_data_or_a_cursor() {
     for is_closed_early in [false, true] {
         let mut steps = vec![
             client(&[b"\x16SELECT ?, ?"], Busy),
-            server(&[prepared, COLUMN, COLUMN, &eof(AUTO), COLUMN, &eof(AUTO)], RequestExpected),
+            server(
+                &[prepared, COLUMN, COLUMN, &eof(AUTO), COLUMN, &eof(AUTO)],
+                RequestExpected,
+            ),
             client(&[b"\x18\x07\0\0\0\0\0data"], Busy),
             client(&[b"\x17\x07\0\0\0\x01\x01\0\0\0"], Busy),
             server(&[&[1], COLUMN, &eof(open)], Busy),
@@ -97,7 +141,10 @@ fn prepared_statement_is_busy_while_it_has_long_data_or_a_cursor() {
         if is_closed_early {
             steps.push(client(&[b"\x19\x07\0\0\0"], RequestExpected));
         } else {
-            steps.extend([fetch(), server(&[&eof(AUTO | STATUS_LAST_ROW_SENT)], RequestExpected)]);
+            steps.extend([
+                fetch(),
+                server(&[&eof(AUTO | STATUS_LAST_ROW_SENT)], RequestExpected),
+            ]);
         }
         assert_steps(logged_in, &steps);
     }
@@ -106,7 +153,15 @@ fn prepared_statement_is_busy_while_it_has_long_data_or_a_cursor() {
 #[test]
 fn uploaded_file_is_not_taken_for_commands() {
     let upload = client(&[QUERY, &[COM_QUIT], &[]], Busy);
-    assert_steps(logged_in, &[query(), server(&[b"\xfbfile"], Busy), upload, server(&[&ok(AUTO)], Idle)]);
+    assert_steps(
+        logged_in,
+        &[
+            query(),
+            server(&[b"\xfbfile"], Busy),
+            upload,
+            server(&[&ok(AUTO)], Idle),
+        ],
+    );
 }
 
 #[test]
@@ -116,7 +171,11 @@ fn continuation_of_a_large_packet_is_not_parsed() {
     let response: &[&[u8]] = &[&[1], COLUMN, &eof(AUTO), &large_row, &eof(AUTO)];
     assert_steps(
         logged_in,
-        &[client(&[&large_query, &[]], Busy), server(response, Busy), server(&[&eof(AUTO)], Idle)],
+        &[
+            client(&[&large_query, &[]], Busy),
+            server(response, Busy),
+            server(&[&eof(AUTO)], Idle),
+        ],
     );
 }
 
@@ -124,8 +183,16 @@ fn continuation_of_a_large_packet_is_not_parsed() {
 fn session_that_cannot_be_parsed_is_never_idle_again() {
     let out_of_sequence = Step::Client(packets(1, &[QUERY]), Busy);
     let binlog_dump = client(&[&[0x12]], Busy);
-    for violation in [out_of_sequence, binlog_dump, client(&[&[]], Busy), server(&[&ok(AUTO)], Busy)] {
+    for violation in [
+        out_of_sequence,
+        binlog_dump,
+        client(&[&[]], Busy),
+        server(&[&ok(AUTO)], Busy),
+    ] {
         assert_steps(logged_in, &[violation, query(), server(&[&ok(AUTO)], Busy)]);
     }
-    assert_eq!(MysqlTracker::new(capability::COMPRESS, &ok(AUTO)).activity(), Busy);
+    assert_eq!(
+        MysqlTracker::new(capability::COMPRESS, &ok(AUTO)).activity(),
+        Busy
+    );
 }

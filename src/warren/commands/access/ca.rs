@@ -16,7 +16,12 @@ use crate::{
 #[command(after_help = "Example:\n  warren ca > ca.pem")]
 pub(crate) struct CaArgs {
     /// The gateway's data directory
-    #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", default_value = "/var/lib/warren/gateway")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "WARREN_DATA_DIR",
+        default_value = "/var/lib/warren/gateway"
+    )]
     data_dir: PathBuf,
     /// Print only the certificate's fingerprint, for an agent's --ca-fingerprint
     #[arg(long)]
@@ -25,13 +30,26 @@ pub(crate) struct CaArgs {
 
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
-    let missing =
-        || format!("failed to read CA certificate `{}` (the gateway writes it at startup)", path.display());
-    let pem =
-        text_file::read(&path).map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
+    let missing = || {
+        format!(
+            "failed to read CA certificate `{}` (the gateway writes it at startup)",
+            path.display()
+        )
+    };
+    let pem = text_file::read(&path)
+        .map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
     if !args.fingerprint {
         return output::print(&pem);
     }
-    let invalid = || CliError::new(Exit::Failed, format!("no certificate found in `{}`", path.display()));
-    output::print(&CaFingerprint::of_first(&pem).ok_or_else(invalid)?.to_string())
+    let invalid = || {
+        CliError::new(
+            Exit::Failed,
+            format!("no certificate found in `{}`", path.display()),
+        )
+    };
+    output::print(
+        &CaFingerprint::of_first(&pem)
+            .ok_or_else(invalid)?
+            .to_string(),
+    )
 }

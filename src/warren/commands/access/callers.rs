@@ -71,11 +71,19 @@ pub(crate) struct CreateCallerArgs {
     #[arg(long)]
     dedicated_port: bool,
     /// Networks that can connect to the dedicated ports (comma-separated IP addresses or CIDR ranges) [default: any]
-    #[arg(long, value_name = "NETWORKS", value_delimiter = ',', requires = "dedicated_port")]
+    #[arg(
+        long,
+        value_name = "NETWORKS",
+        value_delimiter = ',',
+        requires = "dedicated_port"
+    )]
     allowed_networks: Vec<String>,
 }
 
-pub(crate) async fn run(command: ApiCommand<CallersCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<CallersCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let mut callers = command.api.connect().await?.callers();
     match command.subcommand {
         CallersCommand::Create(args) => {
@@ -90,23 +98,37 @@ pub(crate) async fn run(command: ApiCommand<CallersCommand>, format: OutputForma
             print_new_token(with_deadline(callers.create(request)).await?, format)
         }
         CallersCommand::Update { caller, allow } => {
-            let updated = with_deadline(callers.update(v1::UpdateCallerRequest { caller, allow })).await?;
+            let updated =
+                with_deadline(callers.update(v1::UpdateCallerRequest { caller, allow })).await?;
             format.show(&CallerView::from(updated))
         }
         CallersCommand::Rotate { caller, expires } => {
-            let request = v1::RotateCallerRequest { caller, ttl: expires.map(to_api_seconds) };
+            let request = v1::RotateCallerRequest {
+                caller,
+                ttl: expires.map(to_api_seconds),
+            };
             print_new_token(with_deadline(callers.rotate(request)).await?, format)
         }
         CallersCommand::List => {
             let response = with_deadline(callers.list(v1::ListCallersRequest::default())).await?;
-            format.show(&response.callers.into_iter().map(CallerView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .callers
+                    .into_iter()
+                    .map(CallerView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
-        CallersCommand::Show { caller } => {
-            format.show(&CallerView::from(with_deadline(callers.get(v1::GetCallerRequest { caller })).await?))
-        }
+        CallersCommand::Show { caller } => format.show(&CallerView::from(
+            with_deadline(callers.get(v1::GetCallerRequest { caller })).await?,
+        )),
         CallersCommand::Delete { caller } => {
-            with_deadline(callers.delete(v1::DeleteCallerRequest { caller: caller.clone() })).await?;
-            let message = format!("Deleted caller {caller}. Its sessions will close within a second.");
+            with_deadline(callers.delete(v1::DeleteCallerRequest {
+                caller: caller.clone(),
+            }))
+            .await?;
+            let message =
+                format!("Deleted caller {caller}. Its sessions will close within a second.");
             format.show_result(&DeleteOutput { deleted: &caller }, message)
         }
     }
@@ -130,7 +152,11 @@ fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result
     for port in &new.caller.dedicated_ports {
         print_stderr(format_args!("Dedicated port: {port}"));
     }
-    for endpoint in new.endpoints.iter().filter(|_| new.caller.dedicated_ports.is_empty()) {
+    for endpoint in new
+        .endpoints
+        .iter()
+        .filter(|_| new.caller.dedicated_ports.is_empty())
+    {
         let command = format!("warren connect {}", endpoint.resource);
         match endpoint.hostname_url() {
             Some(url) => print_stderr(format_args!("Connect to {url}, or run: {command}")),

@@ -44,7 +44,10 @@ struct ContextRow {
     ca: Option<String>,
 }
 
-pub(crate) fn run(command: &ApiCommand<ContextCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) fn run(
+    command: &ApiCommand<ContextCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let file = context_file::path()?;
     let mut contexts = ContextFile::load(&file)?;
     match &command.subcommand {
@@ -53,9 +56,13 @@ pub(crate) fn run(command: &ApiCommand<ContextCommand>, format: OutputFormat) ->
             contexts.select(Some(name))?;
             contexts.current = Some(name.clone());
             contexts.save(&file)?;
-            format.show_result(&context_rows(&contexts), format_args!("Switched to context {name}."))?;
-            if let Some(variable) =
-                ["WARREN_API", "WARREN_TOKEN"].into_iter().find(|name| is_env_var_set(name))
+            format.show_result(
+                &context_rows(&contexts),
+                format_args!("Switched to context {name}."),
+            )?;
+            if let Some(variable) = ["WARREN_API", "WARREN_TOKEN"]
+                .into_iter()
+                .find(|name| is_env_var_set(name))
             {
                 print_stderr(format_args!(
                     "warning: {variable} is set and overrides the current context; unset it or pass --context {name}"
@@ -78,21 +85,32 @@ fn is_env_var_set(variable: &str) -> bool {
 
 /// Creates or updates a context, keeping the values that `flags` omits. The first context becomes the current
 /// one.
-fn upsert_context(contexts: &mut ContextFile, name: &str, flags: &ConnectionArgs) -> Result<(), CliError> {
+fn upsert_context(
+    contexts: &mut ContextFile,
+    name: &str,
+    flags: &ConnectionArgs,
+) -> Result<(), CliError> {
     let old = contexts.contexts.get(name).cloned().unwrap_or_default();
     let api = flags.api.clone().unwrap_or(old.api);
     if api.is_empty() {
-        return Err(CliError::usage(format!("context {name} needs a gateway URL; pass --api URL")));
+        return Err(CliError::usage(format!(
+            "context {name} needs a gateway URL; pass --api URL"
+        )));
     }
     // Later commands may run in another directory.
     let absolute = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let token = flags.token.as_ref().map(|token| match token.strip_prefix('@') {
-        Some(file) => format!("@{}", absolute(Path::new(file)).display()),
-        None => token.clone(),
-    });
+    let token = flags
+        .token
+        .as_ref()
+        .map(|token| match token.strip_prefix('@') {
+            Some(file) => format!("@{}", absolute(Path::new(file)).display()),
+            None => token.clone(),
+        });
     let token = token.or(old.token);
     let ca = flags.ca.as_deref().map(absolute).or(old.ca);
-    contexts.contexts.insert(name.to_owned(), SavedContext { api, token, ca });
+    contexts
+        .contexts
+        .insert(name.to_owned(), SavedContext { api, token, ca });
     contexts.current.get_or_insert_with(|| name.to_owned());
     Ok(())
 }
@@ -112,7 +130,12 @@ impl TableRow for ContextRow {
 
     fn cells(&self) -> Vec<String> {
         let current = if self.current { "*" } else { "" };
-        vec![current.into(), self.name.clone(), self.api.clone(), self.ca.clone().unwrap_or_default()]
+        vec![
+            current.into(),
+            self.name.clone(),
+            self.api.clone(),
+            self.ca.clone().unwrap_or_default(),
+        ]
     }
 }
 
@@ -129,10 +152,16 @@ mod tests {
             ..ConnectionArgs::default()
         };
         upsert_context(&mut contexts, "prod", &flags).unwrap();
-        let later = ConnectionArgs { ca: Some("/ca.pem".into()), ..ConnectionArgs::default() };
+        let later = ConnectionArgs {
+            ca: Some("/ca.pem".into()),
+            ..ConnectionArgs::default()
+        };
         upsert_context(&mut contexts, "prod", &later).unwrap();
         let saved = &contexts.contexts["prod"];
-        assert_eq!((saved.api.as_str(), saved.token.as_deref()), ("https://a", Some("t")));
+        assert_eq!(
+            (saved.api.as_str(), saved.token.as_deref()),
+            ("https://a", Some("t"))
+        );
         assert_eq!(contexts.current.as_deref(), Some("prod"));
         assert!(upsert_context(&mut contexts, "new", &ConnectionArgs::default()).is_err());
     }
@@ -150,6 +179,9 @@ mod tests {
         let cwd = std::env::current_dir().unwrap();
         let saved = &contexts.contexts["prod"];
         assert_eq!(saved.ca.as_deref(), Some(cwd.join("ca.pem").as_path()));
-        assert_eq!(saved.token, Some(format!("@{}", cwd.join("admin.token").display())));
+        assert_eq!(
+            saved.token,
+            Some(format!("@{}", cwd.join("admin.token").display()))
+        );
     }
 }

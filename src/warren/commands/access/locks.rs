@@ -15,8 +15,10 @@ use crate::{
 };
 
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  warren lock resource site-1/orders --reason \"incident 4711\"\n  \
-                        warren lock customer acme\n  warren lock list")]
+#[command(
+    after_help = "Examples:\n  warren lock resource site-1/orders --reason \"incident 4711\"\n  \
+                        warren lock customer acme\n  warren lock list"
+)]
 pub(crate) struct LockArgs {
     #[command(flatten)]
     command: ApiCommand<LockCommand>,
@@ -80,8 +82,11 @@ pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result
     match args.command.subcommand {
         LockCommand::Target(target) => {
             let (kind, target) = target.into_parts();
-            let request =
-                v1::CreateLockRequest { kind: kind.into(), target, reason: args.reason.unwrap_or_default() };
+            let request = v1::CreateLockRequest {
+                kind: kind.into(),
+                target,
+                reason: args.reason.unwrap_or_default(),
+            };
             let lock = LockView::from(with_deadline(locks.create(request)).await?);
             let LockView { kind, target, .. } = &lock;
             let message = format!(
@@ -90,20 +95,41 @@ pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result
             );
             format.show_result(&lock, message)
         }
-        LockCommand::List { pagination: PaginationArgs { limit, page_token } } => {
-            let response =
-                with_deadline(locks.list(v1::ListLocksRequest { page_size: limit, page_token })).await?;
+        LockCommand::List {
+            pagination: PaginationArgs { limit, page_token },
+        } => {
+            let response = with_deadline(locks.list(v1::ListLocksRequest {
+                page_size: limit,
+                page_token,
+            }))
+            .await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(&response.locks.into_iter().map(LockView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .locks
+                    .into_iter()
+                    .map(LockView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
     }
 }
 
-pub(crate) async fn unlock(command: ApiCommand<Target>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn unlock(
+    command: ApiCommand<Target>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let mut locks = command.api.connect().await?.locks();
     let (kind, target) = command.subcommand.into_parts();
-    with_deadline(locks.delete(v1::DeleteLockRequest { kind: kind.into(), target: target.clone() })).await?;
-    format.show_result(&Unlocked { unlocked: &target }, format!("Unlocked {} {target}.", kind.json_name()))
+    with_deadline(locks.delete(v1::DeleteLockRequest {
+        kind: kind.into(),
+        target: target.clone(),
+    }))
+    .await?;
+    format.show_result(
+        &Unlocked { unlocked: &target },
+        format!("Unlocked {} {target}.", kind.json_name()),
+    )
 }
 
 impl Target {

@@ -74,12 +74,16 @@ pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Resu
     AdminClient::connect(&connection).await?;
     connection.token = read_token(args.token.as_deref(), &connection.api)?;
     let api = AdminClient::connect(&connection).await?;
-    let identity = CurrentUser::fetch(&api, &connection).await.map_err(|error| {
-        // Drop the usual hint for an invalid token, which is to log in.
-        let Some(rpc) = error.downcast_ref::<RpcError>() else { return error };
-        let message = format!("failed to log in to {}: {}", connection.api, rpc.message());
-        anyhow::Error::new(CliError::new(rpc.exit_code(), message))
-    })?;
+    let identity = CurrentUser::fetch(&api, &connection)
+        .await
+        .map_err(|error| {
+            // Drop the usual hint for an invalid token, which is to log in.
+            let Some(rpc) = error.downcast_ref::<RpcError>() else {
+                return error;
+            };
+            let message = format!("failed to log in to {}: {}", connection.api, rpc.message());
+            anyhow::Error::new(CliError::new(rpc.exit_code(), message))
+        })?;
     context.token = Some(connection.token);
     // The file may have changed while the prompt was open.
     let mut contexts = ContextFile::load(&file)?;
@@ -94,8 +98,17 @@ pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Resu
         identity.scope(),
         file.display()
     );
-    format.show_result(&LoggedIn { context: &name, identity: &identity }, message)?;
-    for (variable, saved) in [("WARREN_API", Some(&connection.api)), ("WARREN_TOKEN", None)] {
+    format.show_result(
+        &LoggedIn {
+            context: &name,
+            identity: &identity,
+        },
+        message,
+    )?;
+    for (variable, saved) in [
+        ("WARREN_API", Some(&connection.api)),
+        ("WARREN_TOKEN", None),
+    ] {
         if nonempty_env_var(variable).is_some_and(|value| Some(&value) != saved) {
             print_stderr(format_args!(
                 "warning: {variable} is set and overrides the current context; unset it or pass --context {name}"
@@ -110,7 +123,9 @@ pub(crate) fn logout(args: &LogoutArgs, format: OutputFormat) -> anyhow::Result<
     let mut contexts = ContextFile::load(&file)?;
     contexts.select(args.context.as_deref())?;
     let name = args.context.clone().or_else(|| contexts.current.clone());
-    let context = name.as_ref().and_then(|name| contexts.contexts.get_mut(name));
+    let context = name
+        .as_ref()
+        .and_then(|name| contexts.contexts.get_mut(name));
     let url = context.and_then(|context| context.token.take().map(|_| context.api.clone()));
     let message = match &url {
         Some(url) => {
@@ -119,7 +134,13 @@ pub(crate) fn logout(args: &LogoutArgs, format: OutputFormat) -> anyhow::Result<
         }
         None => "Not logged in.".to_owned(),
     };
-    format.show_result(&LoggedOut { context: name.as_deref(), token_removed: url.is_some() }, message)?;
+    format.show_result(
+        &LoggedOut {
+            context: name.as_deref(),
+            token_removed: url.is_some(),
+        },
+        message,
+    )?;
     if nonempty_env_var("WARREN_TOKEN").is_some() {
         print_stderr(
             "warning: WARREN_TOKEN is set, so commands in this shell will continue to use that token",
@@ -129,10 +150,17 @@ pub(crate) fn logout(args: &LogoutArgs, format: OutputFormat) -> anyhow::Result<
 }
 
 /// Returns the name of the context to save, and its URL and CA certificate.
-fn select_context(args: &LoginArgs, contexts: &ContextFile) -> Result<(String, SavedContext), CliError> {
+fn select_context(
+    args: &LoginArgs,
+    contexts: &ContextFile,
+) -> Result<(String, SavedContext), CliError> {
     let url = args.url.as_deref().map(|url| {
         let url = url.trim_end_matches('/');
-        if url.contains("://") { url.to_owned() } else { format!("https://{url}") }
+        if url.contains("://") {
+            url.to_owned()
+        } else {
+            format!("https://{url}")
+        }
     });
     let has_url = |context: &SavedContext, url: &str| context.api.trim_end_matches('/') == url;
     let name = match (&args.context, &url) {
@@ -140,11 +168,19 @@ fn select_context(args: &LoginArgs, contexts: &ContextFile) -> Result<(String, S
         (None, None) => contexts.current.clone(),
         (None, Some(url)) => {
             let mut names = contexts.current.iter().chain(contexts.contexts.keys());
-            let saved =
-                names.find(|name| contexts.contexts.get(*name).is_some_and(|saved| has_url(saved, url)));
+            let saved = names.find(|name| {
+                contexts
+                    .contexts
+                    .get(*name)
+                    .is_some_and(|saved| has_url(saved, url))
+            });
             Some(
                 saved
-                    .map_or(url.trim_start_matches("https://").trim_start_matches("wss://"), String::as_str)
+                    .map_or(
+                        url.trim_start_matches("https://")
+                            .trim_start_matches("wss://"),
+                        String::as_str,
+                    )
                     .to_owned(),
             )
         }
@@ -152,14 +188,25 @@ fn select_context(args: &LoginArgs, contexts: &ContextFile) -> Result<(String, S
     let saved = name.as_ref().and_then(|name| contexts.contexts.get(name));
     // A CA certificate is trusted only for the gateway that it was saved for.
     let saved = saved.filter(|saved| url.as_deref().is_none_or(|url| has_url(saved, url)));
-    let (Some(name), Some(api)) = (name, url.or_else(|| saved.map(|saved| saved.api.clone()))) else {
+    let (Some(name), Some(api)) = (name, url.or_else(|| saved.map(|saved| saved.api.clone())))
+    else {
         return Err(CliError::usage(
             "missing gateway URL; for example, run `warren login https://gateway.example.com`",
         ));
     };
     // Later commands may run in another directory.
-    let ca = args.ca.as_ref().map(|ca| path::absolute(ca).unwrap_or_else(|_| ca.clone()));
-    Ok((name, SavedContext { api, token: None, ca: ca.or_else(|| saved?.ca.clone()) }))
+    let ca = args
+        .ca
+        .as_ref()
+        .map(|ca| path::absolute(ca).unwrap_or_else(|_| ca.clone()));
+    Ok((
+        name,
+        SavedContext {
+            api,
+            token: None,
+            ca: ca.or_else(|| saved?.ca.clone()),
+        },
+    ))
 }
 
 fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
@@ -187,12 +234,21 @@ mod tests {
 
     /// The name, URL and CA certificate that a login would save, given one existing context.
     fn selected(url: Option<&str>, name: Option<&str>) -> Option<(String, String, bool)> {
-        let prod =
-            SavedContext { api: "https://a".into(), token: Some("old".into()), ca: Some("/ca.pem".into()) };
-        let contexts =
-            ContextFile { current: Some("prod".into()), contexts: [("prod".to_owned(), prod)].into() };
-        let args =
-            LoginArgs { url: url.map(Into::into), token: None, ca: None, context: name.map(Into::into) };
+        let prod = SavedContext {
+            api: "https://a".into(),
+            token: Some("old".into()),
+            ca: Some("/ca.pem".into()),
+        };
+        let contexts = ContextFile {
+            current: Some("prod".into()),
+            contexts: [("prod".to_owned(), prod)].into(),
+        };
+        let args = LoginArgs {
+            url: url.map(Into::into),
+            token: None,
+            ca: None,
+            context: name.map(Into::into),
+        };
         let (name, context) = select_context(&args, &contexts).ok()?;
         assert_eq!(context.token, None);
         Some((name, context.api, context.ca.is_some()))
@@ -201,14 +257,23 @@ mod tests {
     #[test]
     fn login_reuses_the_context_of_the_same_gateway() {
         for url in [None, Some("https://a/"), Some("a")] {
-            assert_eq!(selected(url, None), Some(("prod".into(), "https://a".into(), true)));
+            assert_eq!(
+                selected(url, None),
+                Some(("prod".into(), "https://a".into(), true))
+            );
         }
     }
 
     #[test]
     fn saved_ca_is_not_trusted_for_another_gateway() {
-        assert_eq!(selected(Some("b:8443"), None), Some(("b:8443".into(), "https://b:8443".into(), false)));
-        assert_eq!(selected(Some("b"), Some("prod")), Some(("prod".into(), "https://b".into(), false)));
+        assert_eq!(
+            selected(Some("b:8443"), None),
+            Some(("b:8443".into(), "https://b:8443".into(), false))
+        );
+        assert_eq!(
+            selected(Some("b"), Some("prod")),
+            Some(("prod".into(), "https://b".into(), false))
+        );
     }
 
     #[test]

@@ -92,34 +92,68 @@ struct RotatedTokens<'a> {
     generation: u32,
 }
 
-pub(crate) async fn run(command: ApiCommand<TokensCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<TokensCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     match command.subcommand {
         TokensCommand::Create(args) => create(&api, *args, format).await,
         TokensCommand::List { group } => {
-            let request = v1::ListTokensRequest { group: group.unwrap_or_default(), ..Default::default() };
+            let request = v1::ListTokensRequest {
+                group: group.unwrap_or_default(),
+                ..Default::default()
+            };
             let response = with_deadline(api.tokens().list(request)).await?;
-            format.show(&response.tokens.into_iter().map(RegistrationTokenView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .tokens
+                    .into_iter()
+                    .map(RegistrationTokenView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         TokensCommand::Rotate { group } => {
-            let rotated =
-                with_deadline(api.tokens().rotate(v1::RotateTokensRequest { group: group.clone() })).await?;
+            let rotated = with_deadline(api.tokens().rotate(v1::RotateTokensRequest {
+                group: group.clone(),
+            }))
+            .await?;
             let message = format!(
                 "Invalidated all registration tokens for group {group}. Enrolled agents are not affected."
             );
-            format.show_result(&RotatedTokens { group: &group, generation: rotated.generation }, message)
+            format.show_result(
+                &RotatedTokens {
+                    group: &group,
+                    generation: rotated.generation,
+                },
+                message,
+            )
         }
         TokensCommand::Revoke { id } => {
-            with_deadline(api.tokens().revoke(v1::RevokeTokenRequest { id: id.clone() })).await?;
+            with_deadline(
+                api.tokens()
+                    .revoke(v1::RevokeTokenRequest { id: id.clone() }),
+            )
+            .await?;
             let message = format_args!("Revoked token {id}. Enrolled agents are not affected.");
-            format.show_result(&RevokedToken { id: &id, revoked: true }, message)
+            format.show_result(
+                &RevokedToken {
+                    id: &id,
+                    revoked: true,
+                },
+                message,
+            )
         }
     }
 }
 
 /// Creates and prints a token. In table format only the token or command goes to stdout, so that it can be redirected to
 /// a file.
-async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) -> anyhow::Result<()> {
+async fn create(
+    api: &AdminClient,
+    args: CreateTokenArgs,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let request = v1::CreateTokenRequest {
         group: args.group.clone(),
         customer: args.customer.unwrap_or_default(),
@@ -155,7 +189,9 @@ async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) 
             "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
     }
-    let Some(platform) = args.install else { return print(&new.token) };
+    let Some(platform) = args.install else {
+        return print(&new.token);
+    };
     let install = new.install.for_platform(platform);
     print_stderr(&install.instructions);
     print(&install.command)

@@ -77,10 +77,19 @@ impl From<RoleArg> for v1::UserRole {
     }
 }
 
-pub(crate) async fn run(command: ApiCommand<UsersCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<UsersCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let mut users = command.api.connect().await?.users();
     match command.subcommand {
-        UsersCommand::Create { name, role, customer, group, expires } => {
+        UsersCommand::Create {
+            name,
+            role,
+            customer,
+            group,
+            expires,
+        } => {
             let request = v1::CreateUserRequest {
                 name,
                 role: v1::UserRole::from(role).into(),
@@ -93,9 +102,19 @@ pub(crate) async fn run(command: ApiCommand<UsersCommand>, format: OutputFormat)
         }
         UsersCommand::List => {
             let response = with_deadline(users.list(v1::ListUsersRequest::default())).await?;
-            format.show(&response.users.into_iter().map(UserView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .users
+                    .into_iter()
+                    .map(UserView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
-        UsersCommand::Renew { user, expires, overlap } => {
+        UsersCommand::Renew {
+            user,
+            expires,
+            overlap,
+        } => {
             let request = v1::RenewUserRequest {
                 user,
                 ttl: expires.map(to_api_seconds),
@@ -104,13 +123,31 @@ pub(crate) async fn run(command: ApiCommand<UsersCommand>, format: OutputFormat)
             let renewed = with_deadline(users.renew(request)).await?;
             print_new_token(renewed.user, renewed.token, format)
         }
-        UsersCommand::Delete { user, revoke_tokens } => {
-            let request = v1::DeleteUserRequest { user: user.clone(), revoke_tokens };
-            let v1::DeleteUserResponse { id, callers, registration_tokens, users, webhooks } =
-                with_deadline(users.delete(request)).await?;
+        UsersCommand::Delete {
+            user,
+            revoke_tokens,
+        } => {
+            let request = v1::DeleteUserRequest {
+                user: user.clone(),
+                revoke_tokens,
+            };
+            let v1::DeleteUserResponse {
+                id,
+                callers,
+                registration_tokens,
+                users,
+                webhooks,
+            } = with_deadline(users.delete(request)).await?;
             let revoked = revoke_tokens;
-            let deleted =
-                DeletedUser { deleted: user, id, callers, registration_tokens, users, webhooks, revoked };
+            let deleted = DeletedUser {
+                deleted: user,
+                id,
+                callers,
+                registration_tokens,
+                users,
+                webhooks,
+                revoked,
+            };
             format.show_result(&deleted, deleted.summary())
         }
     }
@@ -132,18 +169,28 @@ struct DeletedUser {
 impl DeletedUser {
     fn summary(&self) -> String {
         let mut lines = vec![format!("Deleted user {}.", self.deleted)];
-        let state = if self.revoked { "Revoked" } else { "Still valid" };
+        let state = if self.revoked {
+            "Revoked"
+        } else {
+            "Still valid"
+        };
         for (kind, names) in [
             ("callers", &self.callers),
             ("registration tokens", &self.registration_tokens),
             ("webhooks", &self.webhooks),
         ] {
             if !names.is_empty() {
-                lines.push(format!("{state}: {kind} created by this user: {}", names.join(", ")));
+                lines.push(format!(
+                    "{state}: {kind} created by this user: {}",
+                    names.join(", ")
+                ));
             }
         }
         if !self.revoked && lines.len() > 1 {
-            lines.push(format!("To revoke them, run: warren users delete {} --revoke-tokens", self.id));
+            lines.push(format!(
+                "To revoke them, run: warren users delete {} --revoke-tokens",
+                self.id
+            ));
         }
         if !self.users.is_empty() {
             lines.push(format!(
@@ -156,11 +203,21 @@ impl DeletedUser {
 }
 
 /// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
-fn print_new_token(user: Option<v1::User>, token: String, format: OutputFormat) -> anyhow::Result<()> {
-    let new = NewUserView { token, user: UserView::from(user.unwrap_or_default()) };
+fn print_new_token(
+    user: Option<v1::User>,
+    token: String,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let new = NewUserView {
+        token,
+        user: UserView::from(user.unwrap_or_default()),
+    };
     if !format.is_table() {
         return format.show_result(&new, "");
     }
-    print_stderr(format_args!("Created a token for {}. It will not be shown again.", new.user.summary()));
+    print_stderr(format_args!(
+        "Created a token for {}. It will not be shown again.",
+        new.user.summary()
+    ));
     print(&new.token)
 }

@@ -43,7 +43,10 @@ pub(crate) async fn run(args: WhoamiArgs, format: OutputFormat) -> anyhow::Resul
 }
 
 impl CurrentUser {
-    pub(crate) async fn fetch(api: &AdminClient, connection: &ConnectionConfig) -> anyhow::Result<Self> {
+    pub(crate) async fn fetch(
+        api: &AdminClient,
+        connection: &ConnectionConfig,
+    ) -> anyhow::Result<Self> {
         let response = with_deadline(api.users().whoami(v1::WhoamiRequest {})).await?;
         let user = response.user.unwrap_or_default();
         Ok(Self {
@@ -79,11 +82,18 @@ impl GatewayInfo {
 
 impl View for CurrentUser {
     fn render(&self, page: &mut TextPage) {
-        page.field("user", format_args!("{}{}", self.user, if self.sso { " (SSO)" } else { "" }));
+        page.field(
+            "user",
+            format_args!("{}{}", self.user, if self.sso { " (SSO)" } else { "" }),
+        );
         page.field("role", &self.role);
         page.field("scope", self.scope());
         let expires = self.token_expires;
-        let expires = if expires.is_known() { expires.absolute_and_relative() } else { "never".to_owned() };
+        let expires = if expires.is_known() {
+            expires.absolute_and_relative()
+        } else {
+            "never".to_owned()
+        };
         page.field("token expires", expires);
         page.field("gateway", self.gateway.summary());
     }

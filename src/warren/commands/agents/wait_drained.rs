@@ -37,9 +37,10 @@ pub(super) async fn until_drained(
         loop {
             let pending = match with_deadline(api.sessions().list(request.clone())).await {
                 Ok(list) => describe_pending(&list),
-                Err(error) if error.exit_code() == Exit::Unreachable => {
-                    Some(format!("failed to count open sessions: {}", error.message()))
-                }
+                Err(error) if error.exit_code() == Exit::Unreachable => Some(format!(
+                    "failed to count open sessions: {}",
+                    error.message()
+                )),
                 Err(error) => return Err(error.into()),
             };
             // Other gateways may learn of the drain a moment later, so one empty result is not enough.
@@ -56,9 +57,12 @@ pub(super) async fn until_drained(
     };
     let result = timeout(limit.unwrap_or(Duration::MAX), poll).await;
     result.unwrap_or_else(|_| {
-        let reason = reported.map(|pending| format!(" ({pending})")).unwrap_or_default();
-        let message =
-            format!("timed out waiting for agent {name} to drain{reason}; the agent will continue draining");
+        let reason = reported
+            .map(|pending| format!(" ({pending})"))
+            .unwrap_or_default();
+        let message = format!(
+            "timed out waiting for agent {name} to drain{reason}; the agent will continue draining"
+        );
         Err(CliError::new(Exit::Failed, message).into())
     })
 }
@@ -71,10 +75,12 @@ fn describe_pending(list: &v1::ListSessionsResponse) -> Option<String> {
         count if count >= PAGE_SIZE as usize => Some(format!("at least {count} open sessions")),
         count => Some(format!("{count} open sessions")),
     };
-    let unknown = list
-        .unreachable
-        .iter()
-        .map(|peer| format!("cannot count sessions on unreachable gateway {}", peer.gateway));
+    let unknown = list.unreachable.iter().map(|peer| {
+        format!(
+            "cannot count sessions on unreachable gateway {}",
+            peer.gateway
+        )
+    });
     let parts: Vec<_> = open.into_iter().chain(unknown).collect();
     (!parts.is_empty()).then(|| parts.join(", "))
 }
@@ -87,9 +93,19 @@ mod tests {
     fn agent_is_not_drained_while_a_gateway_is_unreachable() {
         let mut list = v1::ListSessionsResponse::default();
         assert_eq!(describe_pending(&list), None);
-        list.unreachable.push(v1::UnreachableGateway { gateway: "gw-2".into(), ..Default::default() });
-        assert_eq!(describe_pending(&list).unwrap(), "cannot count sessions on unreachable gateway gw-2");
+        list.unreachable.push(v1::UnreachableGateway {
+            gateway: "gw-2".into(),
+            ..Default::default()
+        });
+        assert_eq!(
+            describe_pending(&list).unwrap(),
+            "cannot count sessions on unreachable gateway gw-2"
+        );
         list.sessions = vec![v1::Session::default(); 2];
-        assert!(describe_pending(&list).unwrap().starts_with("2 open sessions, cannot count"));
+        assert!(
+            describe_pending(&list)
+                .unwrap()
+                .starts_with("2 open sessions, cannot count")
+        );
     }
 }

@@ -37,11 +37,18 @@ impl FromStr for RevisionRange {
             "" => Ok(None),
             digits => digits.parse().map(Some).map_err(|_| invalid()),
         };
-        Ok(Self { from: parse_bound(from)?, to: parse_bound(to)? })
+        Ok(Self {
+            from: parse_bound(from)?,
+            to: parse_bound(to)?,
+        })
     }
 }
 
-pub(super) async fn run(api: &ConnectionArgs, args: DiffArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(super) async fn run(
+    api: &ConnectionArgs,
+    args: DiffArgs,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let group = &args.target.group;
     let (from, to, diff) = if let Some(file) = &args.file {
         let origin = document::display_name(file);
@@ -54,7 +61,10 @@ pub(super) async fn run(api: &ConnectionArgs, args: DiffArgs, format: OutputForm
         diff.extend(listen_diff(&existing, &desired, default_listen_host));
         (current.revision.to_string(), origin, diff)
     } else {
-        let range = args.range.unwrap_or(RevisionRange { from: None, to: None });
+        let range = args.range.unwrap_or(RevisionRange {
+            from: None,
+            to: None,
+        });
         let api = api.connect().await?;
         let newer = get_config(&api, group, range.to).await?;
         let from = range.from.or(newer.revision.checked_sub(1));
@@ -83,10 +93,22 @@ async fn default_listen_host(
     desired: &GroupDocument,
 ) -> anyhow::Result<Option<IpAddr>> {
     for (name, listen) in &current.listen {
-        if listen.host.is_none() && desired.listen.get(name).is_some_and(|new| new.host.is_some()) {
-            let request = v1::GetResourceRequest { group: group.to_owned(), name: name.to_string() };
+        if listen.host.is_none()
+            && desired
+                .listen
+                .get(name)
+                .is_some_and(|new| new.host.is_some())
+        {
+            let request = v1::GetResourceRequest {
+                group: group.to_owned(),
+                name: name.to_string(),
+            };
             let resource = with_deadline(api.resources().get(request)).await?;
-            return Ok(resource.listen.parse::<SocketAddr>().ok().map(|address| address.ip()));
+            return Ok(resource
+                .listen
+                .parse::<SocketAddr>()
+                .ok()
+                .map(|address| address.ip()));
         }
     }
     Ok(None)
@@ -129,7 +151,10 @@ mod tests {
         for same in ["", "listen: 5432", "listen: 0", "listen: '127.0.0.1:5432'"] {
             assert!(diff("listen: 5432", same).is_empty(), "{same}");
         }
-        assert_eq!(diff("listen: 5432", "listen: 5433"), ["- listen db 5432", "+ listen db 5433"]);
+        assert_eq!(
+            diff("listen: 5432", "listen: 5433"),
+            ["- listen db 5432", "+ listen db 5433"]
+        );
         assert_eq!(
             diff("listen: '10.0.0.7:80'", "listen: 80"),
             ["- listen db 10.0.0.7:80", "+ listen db 80"]
@@ -139,9 +164,27 @@ mod tests {
 
     #[test]
     fn range_bounds_are_optional() {
-        assert_eq!("3..7".parse(), Ok(RevisionRange { from: Some(3), to: Some(7) }));
-        assert_eq!("3..".parse(), Ok(RevisionRange { from: Some(3), to: None }));
-        assert_eq!("..7".parse(), Ok(RevisionRange { from: None, to: Some(7) }));
+        assert_eq!(
+            "3..7".parse(),
+            Ok(RevisionRange {
+                from: Some(3),
+                to: Some(7)
+            })
+        );
+        assert_eq!(
+            "3..".parse(),
+            Ok(RevisionRange {
+                from: Some(3),
+                to: None
+            })
+        );
+        assert_eq!(
+            "..7".parse(),
+            Ok(RevisionRange {
+                from: None,
+                to: Some(7)
+            })
+        );
         for invalid in ["3", "a..b", "3..7..9", "-1.."] {
             assert!(invalid.parse::<RevisionRange>().is_err(), "{invalid}");
         }

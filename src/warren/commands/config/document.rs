@@ -27,13 +27,19 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
         Box::new(fs::File::open(path).map_err(|error| unreadable().with_source(error))?)
     };
     text_file::read_limited(source, MAX_DOCUMENT_BYTES).map_err(|error| {
-        CliError::usage(format!("failed to read {}", display_name(path))).with_source(error).into()
+        CliError::usage(format!("failed to read {}", display_name(path)))
+            .with_source(error)
+            .into()
     })
 }
 
 /// Returns the file's name for use in messages.
 pub(crate) fn display_name(path: &Path) -> String {
-    if path == Path::new("-") { "stdin".into() } else { path.display().to_string() }
+    if path == Path::new("-") {
+        "stdin".into()
+    } else {
+        path.display().to_string()
+    }
 }
 
 /// Parses a document, reporting all of its errors at once.

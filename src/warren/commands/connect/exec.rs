@@ -25,7 +25,9 @@ pub(super) async fn run(
     endpoints: &[LocalEndpoint],
     proxy: Option<SocketAddr>,
 ) -> anyhow::Result<()> {
-    let [program, args @ ..] = argv else { return Ok(()) };
+    let [program, args @ ..] = argv else {
+        return Ok(());
+    };
     let mut command = Command::new(program);
     // The child does not need the token.
     command.args(args).env_remove("WARREN_TOKEN");
@@ -45,8 +47,9 @@ pub(super) async fn run(
     // The terminal also sends Ctrl-C to the child.
     survive_interrupts()?;
     let child = command.kill_on_drop(true).spawn();
-    let mut child =
-        child.map_err(|error| CliError::usage(format!("failed to run `{program}`")).with_source(error))?;
+    let mut child = child.map_err(|error| {
+        CliError::usage(format!("failed to run `{program}`")).with_source(error)
+    })?;
     let mut terminate = SigtermListener::listen()?;
     let status = loop {
         tokio::select! {
@@ -54,7 +57,11 @@ pub(super) async fn run(
             () = terminate.next() => sigterm::forward_to(&child),
         }
     };
-    if status.success() { Ok(()) } else { Err(ChildExitCode(shell_exit_code(status)).into()) }
+    if status.success() {
+        Ok(())
+    } else {
+        Err(ChildExitCode(shell_exit_code(status)).into())
+    }
 }
 
 /// Returns the child's exit code or, as shells do, 128 plus the number of the signal that killed it.
@@ -69,11 +76,16 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
     let mut candidates = EnvCandidates::new();
     for endpoint in endpoints {
         for (name, value) in env_vars(endpoint, endpoints.len() == 1) {
-            candidates.entry(name).or_default().insert(&endpoint.resource, value);
+            candidates
+                .entry(name)
+                .or_default()
+                .insert(&endpoint.resource, value);
         }
     }
     if let Some(proxy) = proxy {
-        let values = candidates.entry("WARREN_ADDR_PROXY".to_owned()).or_default();
+        let values = candidates
+            .entry("WARREN_ADDR_PROXY".to_owned())
+            .or_default();
         values.insert("the proxy", format!("socks5h://{proxy}"));
     }
     candidates
@@ -85,9 +97,14 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
 fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, String)> {
     let host = endpoint.listen.ip().to_string();
     let port = endpoint.listen.port().to_string();
-    let names = [endpoint.resource.rsplit('/').next().unwrap_or_default(), &endpoint.resource];
+    let names = [
+        endpoint.resource.rsplit('/').next().unwrap_or_default(),
+        &endpoint.resource,
+    ];
     let addresses = names.map(|name| {
-        let name = name.to_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        let name = name
+            .to_uppercase()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         (format!("WARREN_ADDR_{name}"), endpoint.listen.to_string())
     });
     let standard_port = match endpoint.protocol {
@@ -107,7 +124,10 @@ fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, St
     let applicable = well_known
         .into_iter()
         .filter(|(server_port, ..)| is_only_resource || Some(*server_port) == standard_port);
-    addresses.into_iter().chain(applicable.map(|(_, key, value)| (key.to_owned(), value.clone()))).collect()
+    addresses
+        .into_iter()
+        .chain(applicable.map(|(_, key, value)| (key.to_owned(), value.clone())))
+        .collect()
 }
 
 #[cfg(test)]
@@ -127,7 +147,8 @@ mod tests {
     fn well_known_variables_match_protocol_or_target_port() {
         let rendered = |endpoint: LocalEndpoint| {
             let vars = env_vars(&endpoint, false).into_iter();
-            vars.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
+            vars.map(|(key, value)| format!("{key}={value}"))
+                .collect::<Vec<_>>()
         };
         assert_eq!(
             rendered(endpoint("acme/site-1/my-db", 5432, None)),
@@ -138,21 +159,35 @@ mod tests {
                 "PGPORT=7000"
             ]
         );
-        assert_eq!(rendered(endpoint("s/cache", 6379, None))[2..], ["REDIS_URL=redis://127.0.0.1:7000"]);
         assert_eq!(
-            rendered(endpoint("s/db", 5432, Some(Protocol::Login(LoginProtocol::Mysql))))[2..],
+            rendered(endpoint("s/cache", 6379, None))[2..],
+            ["REDIS_URL=redis://127.0.0.1:7000"]
+        );
+        assert_eq!(
+            rendered(endpoint(
+                "s/db",
+                5432,
+                Some(Protocol::Login(LoginProtocol::Mysql))
+            ))[2..],
             ["MYSQL_HOST=127.0.0.1", "MYSQL_TCP_PORT=7000"]
         );
         assert_eq!(rendered(endpoint("s/web", 443, None)).len(), 2);
-        assert_eq!(rendered(endpoint("s/web", 6379, Some(Protocol::Http))).len(), 2);
+        assert_eq!(
+            rendered(endpoint("s/web", 6379, Some(Protocol::Http))).len(),
+            2
+        );
         assert_eq!(env_vars(&endpoint("s/db", 5433, None), true).len(), 7);
     }
 
     #[test]
     fn variables_that_several_resources_need_are_detected() {
-        let endpoints = ["s/db", "t/db", "s/proxy", "s/twice", "s/twice"].map(|name| endpoint(name, 1, None));
+        let endpoints =
+            ["s/db", "t/db", "s/proxy", "s/twice", "s/twice"].map(|name| endpoint(name, 1, None));
         let mut candidates = collect_env_vars(&endpoints, Some(([127, 0, 0, 1], 1080).into()));
         candidates.retain(|_, values| values.len() > 1);
-        assert_eq!(candidates.into_keys().collect::<Vec<_>>(), ["WARREN_ADDR_DB", "WARREN_ADDR_PROXY"]);
+        assert_eq!(
+            candidates.into_keys().collect::<Vec<_>>(),
+            ["WARREN_ADDR_DB", "WARREN_ADDR_PROXY"]
+        );
     }
 }

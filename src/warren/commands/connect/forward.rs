@@ -20,7 +20,8 @@ use warren_protocols::caller_tunnel::reject_client;
 use warren_tunnel::{OpenError, PendingOpen, ResetReason, SessionStream, splice::splice};
 
 use super::tunnel::{
-    AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure, report_lost_session,
+    AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure,
+    report_lost_session,
 };
 use crate::{exit::CliError, output::print_stderr};
 
@@ -52,12 +53,16 @@ pub(super) async fn listen_and_forward(
     let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
     let (listeners, local_addr) = match listen {
         Some(address) => bind_with_both_loopbacks(address).await.map_err(|error| {
-            CliError::usage(format!("failed to listen on {address} (choose another address with --listen)"))
-                .with_source(error)
+            CliError::usage(format!(
+                "failed to listen on {address} (choose another address with --listen)"
+            ))
+            .with_source(error)
         })?,
         None => bind_default_port(&endpoint.resource, preferred_port)
             .await
-            .map_err(|error| CliError::usage("failed to find a free local port").with_source(error))?,
+            .map_err(|error| {
+                CliError::usage("failed to find a free local port").with_source(error)
+            })?,
     };
     let port = Arc::new(ForwardedPort {
         tunnel: tunnel.clone(),
@@ -76,7 +81,8 @@ pub(super) async fn listen_and_forward(
         tunnel.spawn_listener(async move {
             loop {
                 let (socket, _) = accept_with_retry(|| listener.accept()).await;
-                port.tunnel.spawn_session(port.clone().forward_connection(socket));
+                port.tunnel
+                    .spawn_session(port.clone().forward_connection(socket));
             }
         });
     }
@@ -90,9 +96,18 @@ fn stable_port(resource: &str) -> u16 {
     STABLE_PORT_RANGE.start + u16::from_be_bytes([high, low]) % width
 }
 
-async fn bind_default_port(resource: &str, port: Option<u16>) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
+async fn bind_default_port(
+    resource: &str,
+    port: Option<u16>,
+) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
     // Skip privileged ports.
-    for port in [port.filter(|port| *port >= 1024), Some(stable_port(resource))].into_iter().flatten() {
+    for port in [
+        port.filter(|port| *port >= 1024),
+        Some(stable_port(resource)),
+    ]
+    .into_iter()
+    .flatten()
+    {
         if let Ok(bound) = bind_with_both_loopbacks((Ipv4Addr::LOCALHOST, port).into()).await {
             return Ok(bound);
         }
@@ -102,7 +117,9 @@ async fn bind_default_port(resource: &str, port: Option<u16>) -> io::Result<(Vec
 
 /// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may resolve to
 /// either and clients could otherwise reach a different server.
-async fn bind_with_both_loopbacks(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
+async fn bind_with_both_loopbacks(
+    address: SocketAddr,
+) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
     let listener = warren_net::listen::bind(address)?;
     let local_addr = listener.local_addr()?;
     let other_loopback = match local_addr.ip() {
@@ -118,7 +135,10 @@ async fn bind_with_both_loopbacks(address: SocketAddr) -> io::Result<(Vec<TcpLis
         }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let other = SocketAddr::new(other_loopback, local_addr.port());
-            Err(io::Error::new(error.kind(), format!("{other} is already in use")))
+            Err(io::Error::new(
+                error.kind(),
+                format!("{other} is already in use"),
+            ))
         }
         // For example, the machine has no IPv6.
         Err(_) => Ok((vec![listener], local_addr)),
@@ -160,7 +180,8 @@ impl ForwardedPort {
             Err(failure) => {
                 print_stderr(format_args!("{resource}: {failure}"));
                 let rejection = client_rejection(&failure);
-                if let Some(socket) = reject_client(socket, self.protocol, self.target_port, &rejection).await
+                if let Some(socket) =
+                    reject_client(socket, self.protocol, self.target_port, &rejection).await
                 {
                     // Reset the connection, so that the client does not mistake the failure for an empty response.
                     let _ = socket.set_zero_linger();
@@ -188,8 +209,13 @@ impl ForwardedPort {
 /// stdout is waiting for EOF.
 pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyhow::Result<()> {
     let refused = |reason: String| CliError::unreachable(format!("{resource}: {reason}"));
-    let (session, response) = tunnel.open(resource).await.map_err(|failure| refused(failure.to_string()))?;
-    response.await.map_err(|error| refused(describe_open_error(&error)))?;
+    let (session, response) = tunnel
+        .open(resource)
+        .await
+        .map_err(|failure| refused(failure.to_string()))?;
+    response
+        .await
+        .map_err(|error| refused(describe_open_error(&error)))?;
     let (mut reader, mut writer) = split(session);
     let upload = async {
         copy(&mut stdin(), &mut writer).await?;

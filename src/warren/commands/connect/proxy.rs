@@ -20,8 +20,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<SocketAddr, CliError> {
     let bind_error = |error| {
-        CliError::usage(format!("failed to listen on {address} (choose another address with --proxy)"))
-            .with_source(error)
+        CliError::usage(format!(
+            "failed to listen on {address} (choose another address with --proxy)"
+        ))
+        .with_source(error)
     };
     let listener = warren_net::listen::bind(address).map_err(bind_error)?;
     let local_addr = listener.local_addr().map_err(bind_error)?;
@@ -38,17 +40,20 @@ pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<Socket
 async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
     let _ = socket.set_nodelay(true);
     // Close the connection after a timeout or an unsupported request.
-    let (destination, protocol, early_data) = match timeout(REQUEST_TIMEOUT, read_request(&mut socket)).await
-    {
-        Ok(Ok(Some(request))) => request,
-        Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => return print_stderr(error),
-        _ => return,
-    };
+    let (destination, protocol, early_data) =
+        match timeout(REQUEST_TIMEOUT, read_request(&mut socket)).await {
+            Ok(Ok(Some(request))) => request,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
+                return print_stderr(error);
+            }
+            _ => return,
+        };
     let destination = strip_trailing_dot(&destination);
     let opened = match tunnel.open(&destination).await {
-        Ok((session, response)) => {
-            response.await.map(|()| session).map_err(|error| (error.result(), describe_open_error(&error)))
-        }
+        Ok((session, response)) => response
+            .await
+            .map(|()| session)
+            .map_err(|error| (error.result(), describe_open_error(&error))),
         Err(failure) if failure.exit_code() == Exit::Refused => {
             print_stderr(format_args!("{destination}: {failure}"));
             let reply = protocol.token_rejected_reply(&client_rejection(&failure));

@@ -39,11 +39,16 @@ pub(crate) async fn run(args: S3KeysArgs, format: OutputFormat) -> anyhow::Resul
     let tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
     let keys = tunnel.control_request::<S3KeysResponse>(KEYS_SESSION).await;
     tunnel.close(STOP_TIMEOUT).await;
-    let S3KeysResponse { access_key, secret_key } =
-        keys.context("failed to get S3 credentials from the gateway")?;
+    let S3KeysResponse {
+        access_key,
+        secret_key,
+    } = keys.context("failed to get S3 credentials from the gateway")?;
     if !format.is_table() {
-        let keys =
-            AwsProcessCredentials { version: 1, access_key_id: access_key, secret_access_key: secret_key };
+        let keys = AwsProcessCredentials {
+            version: 1,
+            access_key_id: access_key,
+            secret_access_key: secret_key,
+        };
         return format.show_result(&keys, "");
     }
     print_stderr("These S3 credentials are valid until the caller's token expires or is revoked.");

@@ -30,8 +30,8 @@ use warren_protocols::{
     rejection::{Rejection, RejectionKind},
 };
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest, OpenResult,
-    PendingOpen, ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
+    Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest,
+    OpenResult, PendingOpen, ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
     dial::{DialedStream, dial_with_headers},
     replica::{GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
@@ -128,7 +128,10 @@ struct ClientTunnelDialer {
 impl AllowedResource {
     /// Returns the resource's protocol, or `None` for a TCP resource or a protocol that this version lacks.
     pub(super) fn parsed_protocol(&self) -> Option<Protocol> {
-        let mut known = LoginProtocol::ALL.into_iter().map(Protocol::Login).chain([Protocol::Http]);
+        let mut known = LoginProtocol::ALL
+            .into_iter()
+            .map(Protocol::Login)
+            .chain([Protocol::Http]);
         known.find(|protocol| Some(protocol.as_str()) == self.protocol.as_deref())
     }
 }
@@ -141,7 +144,10 @@ impl ClientTunnel {
     }
 
     /// Like [`Self::connect`]. Without `bbr`, the tunnel keeps the system's congestion control.
-    pub(super) async fn connect_with_bbr(config: &ConnectionConfig, bbr: bool) -> Result<Self, CliError> {
+    pub(super) async fn connect_with_bbr(
+        config: &ConnectionConfig,
+        bbr: bool,
+    ) -> Result<Self, CliError> {
         let drivers = TaskTracker::new();
         let draining = CancellationToken::new();
         let config = Arc::new(config.clone());
@@ -156,11 +162,18 @@ impl ClientTunnel {
             bundles: Bundles::with_side(
                 WebSocketSide::Client,
                 TunnelRole::Gateway,
-                Config { bbr, max_bulk_connections: MAX_BULK_CONNECTIONS, ..Config::default() },
+                Config {
+                    bbr,
+                    max_bulk_connections: MAX_BULK_CONNECTIONS,
+                    ..Config::default()
+                },
                 Budget::new(MEMORY_BUDGET),
             ),
             // Use a random value, so that no other process can resume this process's sessions.
-            hello: Hello { gateway_id: rand::random(), ..Hello::new(rand::random(), 0, 0) },
+            hello: Hello {
+                gateway_id: rand::random(),
+                ..Hello::new(rand::random(), 0, 0)
+            },
         };
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
@@ -204,8 +217,7 @@ impl ClientTunnel {
     pub(crate) async fn close(self, drain_timeout: Duration) {
         self.sessions.close();
         // The close frame would overtake data that is still on a bulk connection.
-        let is_delivering =
-            || matches!(&*self.tunnel.borrow(), ClientTunnelState::Up(tunnel) if tunnel.stats().sessions > 0);
+        let is_delivering = || matches!(&*self.tunnel.borrow(), ClientTunnelState::Up(tunnel) if tunnel.stats().sessions > 0);
         let finished = async {
             self.sessions.wait().await;
             while is_delivering() {
@@ -227,16 +239,25 @@ impl ClientTunnel {
     }
 
     /// Sends the control request `name` to the gateway and parses the JSON response.
-    pub(super) async fn control_request<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
+    pub(super) async fn control_request<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> anyhow::Result<T> {
         control_request(&self.wait_until_up().await?, name, b"").await
     }
 
     /// Opens a session to a resource, or to a target by its private `HOST:PORT`. Data may be written before
     /// the returned response future resolves.
     pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, PendingOpen), CliError> {
-        let request = OpenRequest { deadline: OPEN_TIMEOUT, ..OpenRequest::resource(name) };
+        let request = OpenRequest {
+            deadline: OPEN_TIMEOUT,
+            ..OpenRequest::resource(name)
+        };
         let tunnel = self.wait_until_up().await?;
-        tunnel.open_early(request).await.map_err(|error| CliError::unreachable(describe_open_error(&error)))
+        tunnel
+            .open_early(request)
+            .await
+            .map_err(|error| CliError::unreachable(describe_open_error(&error)))
     }
 
     /// Returns a number that starts at 0 and increases whenever the caller's permissions may have changed.
@@ -250,23 +271,34 @@ impl ClientTunnel {
             ClientTunnelState::Up(tunnel) => tunnel.status().borrow().closed.is_none(),
             ClientTunnelState::Down => false,
             // A token that has just been replaced is about to be tried.
-            ClientTunnelState::Rejected { token, .. } => {
-                self.config.reread_token().is_none_or(|current| current == *token)
-            }
+            ClientTunnelState::Rejected { token, .. } => self
+                .config
+                .reread_token()
+                .is_none_or(|current| current == *token),
         });
         let settled = timeout(RECONNECT_WAIT_TIMEOUT, settled).await;
         match settled.ok().and_then(Result::ok).as_deref() {
             Some(ClientTunnelState::Up(tunnel)) => Ok(tunnel.clone()),
-            Some(ClientTunnelState::Rejected { message, .. }) => Err(CliError::new(Exit::Refused, message)),
-            _ => Err(CliError::unreachable("the gateway is currently unreachable")),
+            Some(ClientTunnelState::Rejected { message, .. }) => {
+                Err(CliError::new(Exit::Refused, message))
+            }
+            _ => Err(CliError::unreachable(
+                "the gateway is currently unreachable",
+            )),
         }
     }
 }
 
 /// Tells the gateway process at the other end of `tunnel` when this one drains.
 async fn announce_drain(tunnel: TunnelHandle, draining: CancellationToken) {
-    if draining.run_until_cancelled(tunnel.closed()).await.is_none() {
-        tunnel.drain(DRAIN_TIMEOUT, "warren connect is shutting down").await;
+    if draining
+        .run_until_cancelled(tunnel.closed())
+        .await
+        .is_none()
+    {
+        tunnel
+            .drain(DRAIN_TIMEOUT, "warren connect is shutting down")
+            .await;
     }
 }
 
@@ -292,17 +324,27 @@ impl ClientTunnelDialer {
     /// Opens bulk connections for `tunnel` as they are needed, with the current token.
     async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> Infallible {
         // The gateway has already accepted the token.
-        let Ok(authorization) = self.authorization() else { return std::future::pending().await };
-        let Ok(gateway) = tunnel.ready().await else { return std::future::pending().await };
+        let Ok(authorization) = self.authorization() else {
+            return std::future::pending().await;
+        };
+        let Ok(gateway) = tunnel.ready().await else {
+            return std::future::pending().await;
+        };
         let selector = GatewaySelector::sender_of(&gateway);
-        self.bundles.dial_bulk_connections(tunnel, || self.dial_stream(selector, authorization.clone())).await
+        self.bundles
+            .dial_bulk_connections(tunnel, || self.dial_stream(selector, authorization.clone()))
+            .await
     }
 
     async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
         let dialed = self.dial_stream(selector, self.authorization()?).await;
         let dialed = dialed.map_err(|error| self.gateway.explain_error(error))?;
-        let handshake = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await;
-        let handshake = handshake.map_err(|error| self.gateway.unreachable("").with_source(error))?;
+        let handshake = self
+            .bundles
+            .handshake(dialed.stream, dialed.read_buf, self.hello)
+            .await;
+        let handshake =
+            handshake.map_err(|error| self.gateway.unreachable("").with_source(error))?;
         let gateway = handshake.peer.gateway_id;
         let (handle, driver) = self.bundles.join(gateway, handshake.with_socket_features());
         self.drivers.spawn(driver.into_task());
@@ -310,7 +352,11 @@ impl ClientTunnelDialer {
         Ok(handle)
     }
 
-    async fn reconnect_loop(mut self, mut tunnel: TunnelHandle, state: watch::Sender<ClientTunnelState>) {
+    async fn reconnect_loop(
+        mut self,
+        mut tunnel: TunnelHandle,
+        state: watch::Sender<ClientTunnelState>,
+    ) {
         let mut backoff = Backoff::STANDARD;
         let mut resume_tasks = JoinSet::new();
         loop {
@@ -332,8 +378,10 @@ impl ClientTunnelDialer {
             }
             let previous = tunnel.status().borrow().peer;
             let replacement = self.reconnect(previous, delay, &mut backoff, &state).await;
-            resume_tasks
-                .spawn(self.clone().finish_sessions(std::mem::replace(&mut tunnel, replacement), previous));
+            resume_tasks.spawn(
+                self.clone()
+                    .finish_sessions(std::mem::replace(&mut tunnel, replacement), previous),
+            );
             if reason.is_some() {
                 print_stderr(format_args!("Reconnected to {}", self.config.api));
             }
@@ -351,7 +399,8 @@ impl ClientTunnelDialer {
         let bundles = self.bundles.clone();
         let dialer = Mutex::new(self);
         let dialer = &dialer;
-        let run_tunnel = move || async move { dialer.lock().await.run_tunnel_until_idle(gateway).await };
+        let run_tunnel =
+            move || async move { dialer.lock().await.run_tunnel_until_idle(gateway).await };
         resume_sessions(&bundles, gateway, false, run_tunnel).await;
     }
 
@@ -384,10 +433,11 @@ impl ClientTunnelDialer {
         loop {
             sleep(delay).await;
             self.reload_ca();
-            let selector = match previous.filter(|previous| self.bundles.has_parked_resources(previous)) {
-                Some(previous) => GatewaySelector::Prefer(previous.gateway_id),
-                None => GatewaySelector::Any,
-            };
+            let selector =
+                match previous.filter(|previous| self.bundles.has_parked_resources(previous)) {
+                    Some(previous) => GatewaySelector::Prefer(previous.gateway_id),
+                    None => GatewaySelector::Any,
+                };
             let failure = match self.dial(selector).await {
                 Ok(tunnel) => return tunnel,
                 Err(failure) => failure,
@@ -397,7 +447,10 @@ impl ClientTunnelDialer {
                     true => REJECTED_RETRY_DELAY,
                     false => backoff.next_delay(rand::random()),
                 };
-                report_once(&mut reported, format!("{:#}; retrying", anyhow::Error::new(failure)));
+                report_once(
+                    &mut reported,
+                    format!("{:#}; retrying", anyhow::Error::new(failure)),
+                );
                 state.send_replace(ClientTunnelState::Down);
                 continue;
             }
@@ -407,8 +460,15 @@ impl ClientTunnelDialer {
             };
             let message = format!("the gateway rejected the tunnel's token: {failure}; {remedy}");
             report_once(&mut reported, message.clone());
-            state.send_replace(ClientTunnelState::Rejected { token: self.token.clone(), message });
-            let replaced = timeout(REJECTED_RETRY_DELAY, self.wait_for_token_other_than(&self.token)).await;
+            state.send_replace(ClientTunnelState::Rejected {
+                token: self.token.clone(),
+                message,
+            });
+            let replaced = timeout(
+                REJECTED_RETRY_DELAY,
+                self.wait_for_token_other_than(&self.token),
+            )
+            .await;
             if let Ok(token) = replaced {
                 self.token = token;
             }
@@ -426,8 +486,12 @@ impl ClientTunnelDialer {
                 never = self.dial_bulk_connections(tunnel) => match never {},
             };
             let response =
-                control_request::<RenewalResponse>(tunnel, RENEW_TOKEN_SESSION, token.as_bytes()).await;
-            match response.map_or_else(|error| Some(format!("{error:#}")), |response| response.error) {
+                control_request::<RenewalResponse>(tunnel, RENEW_TOKEN_SESSION, token.as_bytes())
+                    .await;
+            match response.map_or_else(
+                |error| Some(format!("{error:#}")),
+                |response| response.error,
+            ) {
                 None => {
                     self.token = token;
                     self.generation.fetch_add(1, Relaxed);
@@ -435,10 +499,13 @@ impl ClientTunnelDialer {
                     print_stderr("Switched to the new token");
                 }
                 Some(error) => {
-                    let message =
-                        format!("warning: failed to switch to the new token ({error}); keeping the old one");
+                    let message = format!(
+                        "warning: failed to switch to the new token ({error}); keeping the old one"
+                    );
                     report_once(&mut reported, message);
-                    drop(timeout(RENEWAL_RETRY_DELAY, self.wait_for_token_other_than(&token)).await);
+                    drop(
+                        timeout(RENEWAL_RETRY_DELAY, self.wait_for_token_other_than(&token)).await,
+                    );
                 }
             }
         }
@@ -471,15 +538,23 @@ impl ClientTunnelDialer {
             status.closed.is_some() || status.peer_drain.is_some() || status.has_peer_handed_over
         };
         match status.wait_for(is_unusable).await.as_deref() {
-            Ok(TunnelStatus { closed: Some(closed), .. }) => Some(closed.detail.clone()),
-            Ok(TunnelStatus { has_peer_handed_over: true, .. }) => None,
+            Ok(TunnelStatus {
+                closed: Some(closed),
+                ..
+            }) => Some(closed.detail.clone()),
+            Ok(TunnelStatus {
+                has_peer_handed_over: true,
+                ..
+            }) => None,
             _ => Some("the gateway is shutting down or restarting".to_owned()),
         }
     }
 }
 
 fn is_proxy_rejection(failure: &CliError) -> bool {
-    let cause = failure.source().and_then(|cause| cause.downcast_ref::<DialError>());
+    let cause = failure
+        .source()
+        .and_then(|cause| cause.downcast_ref::<DialError>());
     cause.is_some_and(DialError::is_proxy_rejection)
 }
 
@@ -490,14 +565,20 @@ async fn control_request<T: DeserializeOwned>(
     body: &[u8],
 ) -> anyhow::Result<T> {
     let exchange = async {
-        let request = OpenRequest { name: name.to_owned(), ..OpenRequest::control() };
+        let request = OpenRequest {
+            name: name.to_owned(),
+            ..OpenRequest::control()
+        };
         let mut session = tunnel.open(request).await?;
         if !body.is_empty() {
             session.write_all(body).await?;
             session.shutdown().await?;
         }
         let mut text = String::new();
-        session.take(MAX_RESPONSE_BYTES).read_to_string(&mut text).await?;
+        session
+            .take(MAX_RESPONSE_BYTES)
+            .read_to_string(&mut text)
+            .await?;
         Ok::<_, anyhow::Error>(serde_json::from_str(&text)?)
     };
     timeout(OPEN_TIMEOUT, exchange).await?
@@ -515,13 +596,21 @@ fn report_once(previous: &mut String, message: String) {
 /// fault, so the kind is never [`RejectionKind::InvalidToken`].
 pub(super) fn client_rejection(failure: &CliError) -> Rejection {
     let is_refused = failure.exit_code() == Exit::Refused;
-    let kind = if is_refused { RejectionKind::Forbidden } else { RejectionKind::Unavailable };
+    let kind = if is_refused {
+        RejectionKind::Forbidden
+    } else {
+        RejectionKind::Unavailable
+    };
     Rejection::new(kind, format!("warren connect: {failure}"))
 }
 
 /// Converts the gateway's response to an open.
 pub(super) fn open_failure(error: &OpenError) -> CliError {
-    let exit = if error.result() == Some(OpenResult::Denied) { Exit::Refused } else { Exit::Unreachable };
+    let exit = if error.result() == Some(OpenResult::Denied) {
+        Exit::Refused
+    } else {
+        Exit::Unreachable
+    };
     CliError::new(exit, describe_open_error(error))
 }
 

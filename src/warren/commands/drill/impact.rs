@@ -42,7 +42,8 @@ impl ClientImpact {
         self.opened += 1;
         self.max_latency = self.max_latency.max(now.saturating_duration_since(started));
         if started >= self.since {
-            self.failover_time.get_or_insert(now.saturating_duration_since(self.since));
+            self.failover_time
+                .get_or_insert(now.saturating_duration_since(self.since));
         }
         self.update_gap(now);
         self.last_success = self.last_success.max(now);
@@ -60,7 +61,9 @@ impl ClientImpact {
 
     /// Includes the time since the last successful open in `max_gap`.
     pub(super) fn update_gap(&mut self, now: Instant) {
-        self.max_gap = self.max_gap.max(now.saturating_duration_since(self.last_success));
+        self.max_gap = self
+            .max_gap
+            .max(now.saturating_duration_since(self.last_success));
     }
 
     /// Returns the first error, or a message if no session was opened at all.
@@ -90,7 +93,10 @@ mod tests {
         let mut impact = ClientImpact::new(at(100));
         // A session that began before the outage does not count toward the failover time.
         impact.record_open(at(50), at(110));
-        assert_eq!((impact.failover_time, impact.max_gap), (None, Duration::from_millis(10)));
+        assert_eq!(
+            (impact.failover_time, impact.max_gap),
+            (None, Duration::from_millis(10))
+        );
         impact.record_failure("refused".into());
         impact.record_failure("refused".into());
         impact.record_open(at(300), at(350));
@@ -102,6 +108,9 @@ mod tests {
         );
         impact.update_gap(at(900));
         assert_eq!(impact.max_gap, Duration::from_millis(550));
-        assert_eq!((impact.opened, impact.failed, impact.reasons.len()), (3, 2, 1));
+        assert_eq!(
+            (impact.opened, impact.failed, impact.reasons.len()),
+            (3, 2, 1)
+        );
     }
 }

@@ -49,18 +49,36 @@ impl DrillLoad {
     /// Starts opening `rate` sessions per second, cycling through the targets.
     pub(super) fn start(tunnel: &ClientTunnel, targets: &DrillTargets, rate: u32) -> Self {
         let impact = Arc::new(Mutex::new(ClientImpact::new(Instant::now())));
-        let client = DrillClient { tunnel: tunnel.clone(), targets: targets.used.clone(), impact };
+        let client = DrillClient {
+            tunnel: tunnel.clone(),
+            targets: targets.used.clone(),
+            impact,
+        };
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
-        tasks.spawn(stop.clone().run_until_cancelled_owned(client.clone().open_at_rate(rate, tasks.clone())));
-        Self { client, stop, tasks }
+        tasks.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(client.clone().open_at_rate(rate, tasks.clone())),
+        );
+        Self {
+            client,
+            stop,
+            tasks,
+        }
     }
 
     /// Opens sessions that stay open until [`Self::finish`], to detect interruptions.
     pub(super) async fn open_long_lived_sessions(&self) {
-        let tcp_targets: Vec<_> = self.client.targets.iter().filter(|target| !target.is_http).collect();
+        let tcp_targets: Vec<_> = self
+            .client
+            .targets
+            .iter()
+            .filter(|target| !target.is_http)
+            .collect();
         for target in tcp_targets.iter().cycle().take(LONG_LIVED_SESSIONS) {
-            let Ok(session) = self.client.open(target).await else { continue };
+            let Ok(session) = self.client.open(target).await else {
+                continue;
+            };
             let stop = self.stop.clone();
             let impact = self.client.impact.clone();
             self.tasks.spawn(async move {
@@ -79,7 +97,10 @@ impl DrillLoad {
 
     /// Restarts the measurement and returns the statistics so far.
     pub(super) fn take_impact(&self) -> ClientImpact {
-        std::mem::replace(&mut *self.client.impact.lock(), ClientImpact::new(Instant::now()))
+        std::mem::replace(
+            &mut *self.client.impact.lock(),
+            ClientImpact::new(Instant::now()),
+        )
     }
 
     /// Stops opening sessions, waits for the pending ones, and returns the statistics.
@@ -113,19 +134,32 @@ impl DrillClient {
             }
             anyhow::Ok(session)
         };
-        let timed_out = |_| Err(anyhow!("no response within {}s", RESPONSE_TIMEOUT.as_secs()));
-        match timeout(RESPONSE_TIMEOUT, attempt).await.unwrap_or_else(timed_out) {
+        let timed_out = |_| {
+            Err(anyhow!(
+                "no response within {}s",
+                RESPONSE_TIMEOUT.as_secs()
+            ))
+        };
+        match timeout(RESPONSE_TIMEOUT, attempt)
+            .await
+            .unwrap_or_else(timed_out)
+        {
             Ok(session) => {
                 self.impact.lock().record_open(started, Instant::now());
                 close_gracefully(session).await;
             }
-            Err(error) => self.impact.lock().record_failure(format!("{}: {error}", target.name)),
+            Err(error) => self
+                .impact
+                .lock()
+                .record_failure(format!("{}: {error}", target.name)),
         }
     }
 
     async fn open(&self, target: &DrillTarget) -> anyhow::Result<SessionStream> {
         let (session, response) = self.tunnel.open(&target.path).await?;
-        response.await.map_err(|error| anyhow!(describe_open_error(&error)))?;
+        response
+            .await
+            .map_err(|error| anyhow!(describe_open_error(&error)))?;
         Ok(session)
     }
 }
@@ -135,7 +169,11 @@ async fn probe_http(session: &mut SessionStream) -> anyhow::Result<()> {
     session.write_all(HTTP_PROBE).await?;
     session.read_exact(&mut head).await?;
     let status = String::from_utf8_lossy(&head[head.len() - 3..]);
-    if GATEWAY_ERROR_STATUSES.contains(&&*status) { Err(anyhow!("received HTTP {status}")) } else { Ok(()) }
+    if GATEWAY_ERROR_STATUSES.contains(&&*status) {
+        Err(anyhow!("received HTTP {status}"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Closes the session and waits for the target to close its side.

@@ -6,7 +6,8 @@ use serde::Serialize;
 use warren_api::v1;
 
 use super::{
-    DrillArgs, impact::ClientImpact, resource_selection::DrillTargets, stalled_sessions::StalledSession,
+    DrillArgs, impact::ClientImpact, resource_selection::DrillTargets,
+    stalled_sessions::StalledSession,
 };
 use crate::{
     output::{TextPage, View},
@@ -62,11 +63,18 @@ impl DrillReport {
             disconnect: args.disconnect,
             duration_seconds: args.duration,
             rate: args.rate,
-            resources: targets.used.iter().map(|target| target.name.clone()).collect(),
+            resources: targets
+                .used
+                .iter()
+                .map(|target| target.name.clone())
+                .collect(),
             skipped: targets
                 .skipped
                 .iter()
-                .map(|(name, reason)| SkippedResource { resource: name.clone(), reason })
+                .map(|(name, reason)| SkippedResource {
+                    resource: name.clone(),
+                    reason,
+                })
                 .collect(),
             stalled_sessions: Vec::new(),
             agents: Vec::new(),
@@ -84,7 +92,8 @@ impl AgentDrillReport {
         impact: ClientImpact,
         recovery_time: Option<Duration>,
     ) -> Self {
-        let is_unaffected = impact.failed == 0 && impact.interrupted == 0 && impact.max_gap <= MAX_GAP;
+        let is_unaffected =
+            impact.failed == 0 && impact.interrupted == 0 && impact.max_gap <= MAX_GAP;
         Self {
             id: member.id.clone(),
             name: member.name.clone(),
@@ -117,21 +126,47 @@ impl AgentDrillReport {
 
 impl View for DrillReport {
     fn render(&self, page: &mut TextPage) {
-        let action = if self.disconnect { "disconnected" } else { "drained" };
+        let action = if self.disconnect {
+            "disconnected"
+        } else {
+            "drained"
+        };
         page.field("group", &self.group);
-        page.field("each agent", format!("{action} for {}s", self.duration_seconds));
-        page.field("test sessions", format!("{} per second to {}", self.rate, self.resources.join(", ")));
-        let skipped: Vec<_> =
-            self.skipped.iter().map(|skipped| format!("{}: {}", skipped.resource, skipped.reason)).collect();
+        page.field(
+            "each agent",
+            format!("{action} for {}s", self.duration_seconds),
+        );
+        page.field(
+            "test sessions",
+            format!("{} per second to {}", self.rate, self.resources.join(", ")),
+        );
+        let skipped: Vec<_> = self
+            .skipped
+            .iter()
+            .map(|skipped| format!("{}: {}", skipped.resource, skipped.reason))
+            .collect();
         page.field("skipped", skipped.join("\n"));
         if !self.stalled_sessions.is_empty() {
             page.field("stalled sessions", self.stalled_sessions.len());
         }
-        let columns =
-            ["AGENT", "OPENED", "FAILED", "INTERRUPTED", "MAX LATENCY", "MAX GAP", "FAILOVER", "RECOVERY"];
+        let columns = [
+            "AGENT",
+            "OPENED",
+            "FAILED",
+            "INTERRUPTED",
+            "MAX LATENCY",
+            "MAX GAP",
+            "FAILOVER",
+            "RECOVERY",
+        ];
         page.table(&columns, self.agents.iter().map(AgentDrillReport::cells));
-        let errors = self.agents.iter().flat_map(|agent| agent.errors.iter().map(move |e| (&agent.name, e)));
-        let reasons: Vec<_> = errors.map(|(name, error)| format!("{name}: {error}")).collect();
+        let errors = self
+            .agents
+            .iter()
+            .flat_map(|agent| agent.errors.iter().map(move |e| (&agent.name, e)));
+        let reasons: Vec<_> = errors
+            .map(|(name, error)| format!("{name}: {error}"))
+            .collect();
         if !reasons.is_empty() {
             page.lines([""]);
             page.lines(reasons);

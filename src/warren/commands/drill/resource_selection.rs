@@ -30,13 +30,19 @@ pub(super) struct DrillTarget {
 impl DrillTargets {
     pub(super) fn select(status: &v1::GroupStatus, requested: &[String]) -> Result<Self, CliError> {
         let all = &status.resources;
-        if let Some(name) = requested.iter().find(|name| !all.iter().any(|view| view.name == **name)) {
+        if let Some(name) = requested
+            .iter()
+            .find(|name| !all.iter().any(|view| view.name == **name))
+        {
             let message = format!("resource `{name}` not found in group {}", status.group);
             return Err(CliError::not_found(message));
         }
         let mut used = Vec::new();
         let mut skipped = Vec::new();
-        for resource in all.iter().filter(|view| requested.is_empty() || requested.contains(&view.name)) {
+        for resource in all
+            .iter()
+            .filter(|view| requested.is_empty() || requested.contains(&view.name))
+        {
             match skip_reason(resource, !requested.is_empty()) {
                 Some(reason) => skipped.push((resource.name.clone(), reason)),
                 None => used.push(DrillTarget {
@@ -47,18 +53,33 @@ impl DrillTargets {
             }
         }
         if used.is_empty() {
-            let reason: Vec<_> = skipped.iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
-            let reason =
-                if reason.is_empty() { "the group has no resources".to_owned() } else { reason.join("; ") };
-            let message = format!("no resource in group {} can be used for a drill ({reason})", status.group);
+            let reason: Vec<_> = skipped
+                .iter()
+                .map(|(name, reason)| format!("{name}: {reason}"))
+                .collect();
+            let reason = if reason.is_empty() {
+                "the group has no resources".to_owned()
+            } else {
+                reason.join("; ")
+            };
+            let message = format!(
+                "no resource in group {} can be used for a drill ({reason})",
+                status.group
+            );
             return Err(CliError::usage(message));
         }
-        Ok(Self { used: used.into(), skipped })
+        Ok(Self {
+            used: used.into(),
+            skipped,
+        })
     }
 }
 
 fn protocol_of(resource: &v1::ResourceView) -> Option<Protocol> {
-    read_type(resource.r#type).ok().flatten().and_then(ResourceType::protocol)
+    read_type(resource.r#type)
+        .ok()
+        .flatten()
+        .and_then(ResourceType::protocol)
 }
 
 fn skip_reason(resource: &v1::ResourceView, is_requested: bool) -> Option<&'static str> {
@@ -90,19 +111,46 @@ mod tests {
             healthy_agents: 2,
             ..Default::default()
         };
-        let login =
-            v1::ResourceView { r#type: v1::ResourceType::Postgres.into(), ..resource("orders", "db:5432") };
-        let unreachable = v1::ResourceView { healthy_agents: 0, ..resource("old", "x:1") };
-        let resources = vec![resource("files", "nas:22"), resource("shop", "db:3306"), login, unreachable];
-        let status = v1::GroupStatus { group: "site".into(), resources, ..Default::default() };
+        let login = v1::ResourceView {
+            r#type: v1::ResourceType::Postgres.into(),
+            ..resource("orders", "db:5432")
+        };
+        let unreachable = v1::ResourceView {
+            healthy_agents: 0,
+            ..resource("old", "x:1")
+        };
+        let resources = vec![
+            resource("files", "nas:22"),
+            resource("shop", "db:3306"),
+            login,
+            unreachable,
+        ];
+        let status = v1::GroupStatus {
+            group: "site".into(),
+            resources,
+            ..Default::default()
+        };
         let targets = |requested: &[&str]| {
-            DrillTargets::select(&status, &requested.iter().map(ToString::to_string).collect::<Vec<_>>())
+            DrillTargets::select(
+                &status,
+                &requested
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<Vec<_>>(),
+            )
         };
         let names = |targets: &DrillTargets| {
-            targets.used.iter().map(|target| target.name.clone()).collect::<Vec<_>>()
+            targets
+                .used
+                .iter()
+                .map(|target| target.name.clone())
+                .collect::<Vec<_>>()
         };
         let all = targets(&[]).unwrap();
-        assert_eq!((names(&all), all.skipped.len()), (vec!["files".to_owned()], 3));
+        assert_eq!(
+            (names(&all), all.skipped.len()),
+            (vec!["files".to_owned()], 3)
+        );
         assert_eq!(names(&targets(&["shop"]).unwrap()), ["shop"]);
         assert_eq!(targets(&["nothing"]).unwrap_err().exit_code(), Exit::Failed);
         for unusable in ["orders", "old"] {

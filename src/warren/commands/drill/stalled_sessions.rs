@@ -43,11 +43,16 @@ pub(super) async fn announce(
     };
     let list = paginate::list_all(&mut api.sessions(), request).await?;
     for v1::UnreachableGateway { gateway, message } in &list.unreachable {
-        print_stderr(format_args!("warning: sessions on gateway {gateway} are not included: {message}"));
+        print_stderr(format_args!(
+            "warning: sessions on gateway {gateway} are not included: {message}"
+        ));
     }
     let is_new = |session: &v1::Session| known.iter().all(|other| other.id != session.id);
     let new = list.sessions.into_iter().filter(is_new).map(|session| {
-        let resource = status.resources.iter().find(|resource| resource.name == session.resource);
+        let resource = status
+            .resources
+            .iter()
+            .find(|resource| resource.name == session.resource);
         let resume_timeout =
             resource.and_then(|resource| parse_duration(resource.resume_timeout.as_deref()?));
         StalledSession {
@@ -69,12 +74,21 @@ pub(super) async fn announce(
             outage.as_secs()
         ));
     }
-    for StalledSession { id, resource, caller_name, caller_address, reset, .. } in
-        new.iter().take(MAX_PRINTED)
+    for StalledSession {
+        id,
+        resource,
+        caller_name,
+        caller_address,
+        reset,
+        ..
+    } in new.iter().take(MAX_PRINTED)
     {
         let caller = [caller_name.as_str(), caller_address.as_str()].join(" ");
         let note = if *reset { " (will be reset)" } else { "" };
-        print_stderr(format_args!("  session {id} to {resource} from {}{note}", caller.trim()));
+        print_stderr(format_args!(
+            "  session {id} to {resource} from {}{note}",
+            caller.trim()
+        ));
     }
     if new.len() > MAX_PRINTED {
         print_stderr(format_args!(

@@ -30,11 +30,22 @@ pub(super) async fn run(
     args: RecoverGroupArgs,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let RecoverGroupArgs { group, agent, dry_run, yes } = args;
-    let request =
-        v1::RecoverGroupRequest { group: group.clone(), agent: agent.unwrap_or_default(), dry_run: true };
+    let RecoverGroupArgs {
+        group,
+        agent,
+        dry_run,
+        yes,
+    } = args;
+    let request = v1::RecoverGroupRequest {
+        group: group.clone(),
+        agent: agent.unwrap_or_default(),
+        dry_run: true,
+    };
     let mut groups = api.connect().await?.groups();
-    let plan = GroupRecoveryView::new(&group, with_deadline(groups.recover(request.clone())).await?);
+    let plan = GroupRecoveryView::new(
+        &group,
+        with_deadline(groups.recover(request.clone())).await?,
+    );
     if dry_run {
         return format.show(&plan);
     }
@@ -45,7 +56,11 @@ pub(super) async fn run(
         return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());
     }
     // Name the survivor, so that the gateway carries out the plan that was confirmed.
-    let request = v1::RecoverGroupRequest { agent: plan.survivor, dry_run: false, ..request };
+    let request = v1::RecoverGroupRequest {
+        agent: plan.survivor,
+        dry_run: false,
+        ..request
+    };
     let result = GroupRecoveryView::new(&group, with_deadline(groups.recover(request)).await?);
     format.show_result(
         &result,

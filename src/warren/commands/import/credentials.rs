@@ -23,8 +23,9 @@ fn compile(pattern: &str) -> Regex {
 
 static SECRET_KEY: LazyLock<Regex> = LazyLock::new(|| compile("SECRET|encrypted"));
 /// `password=VALUE`, or `user:VALUE@host`.
-static EMBEDDED: LazyLock<Regex> =
-    LazyLock::new(|| compile(r#"SECRET\w*["']?\s*[=:][\s"']*([^\s\x01"'][^\s"'&;]*)|:([^\s\x01]+)@"#));
+static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
+    compile(r#"SECRET\w*["']?\s*[=:][\s"']*([^\s\x01"'][^\s"'&;]*)|:([^\s\x01]+)@"#)
+});
 /// The ways in which common programs accept a password on the command line.
 static PASSWORD_ARGUMENT: LazyLock<Regex> = LazyLock::new(|| {
     let forms = [
@@ -40,7 +41,8 @@ static PASSWORD_ARGUMENT: LazyLock<Regex> = LazyLock::new(|| {
 static HARMLESS: LazyLock<Regex> = LazyLock::new(|| {
     compile(r"\b(?:(?:mkdir|cp|rsync|ls|tee) -[ap]|base64|sha\d+(?:sum)?|md5sum|python3|iso8601)\b")
 });
-static PATH: LazyLock<Regex> = LazyLock::new(|| compile(r"^(?:\.{0,2}/|[A-Za-z]:[\\/])[\w./\\\x01-]*$"));
+static PATH: LazyLock<Regex> =
+    LazyLock::new(|| compile(r"^(?:\.{0,2}/|[A-Za-z]:[\\/])[\w./\\\x01-]*$"));
 static IDENTIFIER: LazyLock<Regex> = LazyLock::new(|| compile(r"^[\w.-]{1,63}$"));
 static SYMBOL_IN_WORD: LazyLock<Regex> =
     LazyLock::new(|| compile(r"[A-Za-z0-9](?:[!#^]|[$*][A-Za-z0-9])|[A-Za-z0-9]@\w+$"));
@@ -53,12 +55,18 @@ impl KnownSecrets {
     /// Records the credentials in the value of `key`.
     pub(super) fn learn(&mut self, key: &str, value: &str) {
         let whole = is_secret_key(key).then_some(value);
-        let embedded = EMBEDDED.captures_iter(value).filter_map(|found| match found.get(1) {
-            Some(assigned) => Some(assigned.as_str()),
-            None => found.get(2)?.as_str().rsplit(':').next(),
-        });
+        let embedded = EMBEDDED
+            .captures_iter(value)
+            .filter_map(|found| match found.get(1) {
+                Some(assigned) => Some(assigned.as_str()),
+                None => found.get(2)?.as_str().rsplit(':').next(),
+            });
         let secrets = whole.into_iter().chain(embedded);
-        self.0.extend(secrets.filter(|secret| secret.len() >= MIN_SECRET_LEN).map(str::to_owned));
+        self.0.extend(
+            secrets
+                .filter(|secret| secret.len() >= MIN_SECRET_LEN)
+                .map(str::to_owned),
+        );
     }
 
     /// Whether `text` embeds a credential, or repeats one from elsewhere in the file.
@@ -80,7 +88,9 @@ impl KnownSecrets {
         embeds_credential(program)
             || self.flags_text(arguments)
             || PASSWORD_ARGUMENT.is_match(&line)
-            || words.any(|word| !PATH.is_match(word) && (looks_random(word) || SYMBOL_IN_WORD.is_match(word)))
+            || words.any(|word| {
+                !PATH.is_match(word) && (looks_random(word) || SYMBOL_IN_WORD.is_match(word))
+            })
     }
 }
 
@@ -97,7 +107,9 @@ pub(super) fn embeds_credential(text: &str) -> bool {
 /// Whether `account`, the `USER:PASSWORD` before an `@`, has so short a password that the `@` is probably part of
 /// it, as in `svc:P@ss/word`. What follows must then not be taken for a host or a domain.
 pub(super) fn ends_within_password(account: &str) -> bool {
-    account.split_once(':').is_some_and(|(_, password)| (1..MIN_SECRET_LEN).contains(&password.len()))
+    account
+        .split_once(':')
+        .is_some_and(|(_, password)| (1..MIN_SECRET_LEN).contains(&password.len()))
 }
 
 /// Whether `text` has a run of six or more letters and digits that includes a digit.
@@ -151,8 +163,14 @@ mod tests {
             let (program, arguments) = line.split_once(' ').unwrap();
             known.flags_arguments(program, arguments)
         };
-        let missed: Vec<_> = flagged.into_iter().filter(|line| !is_flagged(line)).collect();
+        let missed: Vec<_> = flagged
+            .into_iter()
+            .filter(|line| !is_flagged(line))
+            .collect();
         let withheld: Vec<_> = ordinary.into_iter().filter(is_flagged).collect();
-        assert!(missed.is_empty() && withheld.is_empty(), "missed {missed:?}, withheld {withheld:?}");
+        assert!(
+            missed.is_empty() && withheld.is_empty(),
+            "missed {missed:?}, withheld {withheld:?}"
+        );
     }
 }

@@ -16,7 +16,11 @@ pub(super) enum AgentOs {
 }
 
 impl AgentOs {
-    pub(super) const LOCAL: Self = if cfg!(windows) { Self::Windows } else { Self::Unix };
+    pub(super) const LOCAL: Self = if cfg!(windows) {
+        Self::Windows
+    } else {
+        Self::Unix
+    };
 
     pub(super) fn is_absolute_path(self, path: &str) -> bool {
         match self {
@@ -86,7 +90,11 @@ impl ImportPlan {
         let document = json!({"resources": {"r": config}});
         if let Err(error) = GroupDocument::parse("resource", &to_yaml("", &document)) {
             let problems = error.problems.iter().map(|problem| {
-                format!("{} {}", problem.path.trim_start_matches("resources.r."), problem.message)
+                format!(
+                    "{} {}",
+                    problem.path.trim_start_matches("resources.r."),
+                    problem.message
+                )
             });
             return Err(profile.unsupported(problems.collect::<Vec<_>>().join("; ")));
         }
@@ -96,14 +104,22 @@ impl ImportPlan {
                  network name or set `agents` on the resource",
             ));
         }
-        self.resources.push(ImportedResource { profile: profile.path.clone(), name, r#type, target, config });
+        self.resources.push(ImportedResource {
+            profile: profile.path.clone(),
+            name,
+            r#type,
+            target,
+            config,
+        });
         Ok(())
     }
 
     /// Returns the group config.
     pub(super) fn resources_yaml(&self) -> String {
-        let resources =
-            self.resources.iter().map(|resource| (resource.name.to_string(), resource.config.clone()));
+        let resources = self
+            .resources
+            .iter()
+            .map(|resource| (resource.name.to_string(), resource.config.clone()));
         let document = json!({"resources": resources.collect::<Map<_, _>>()});
         to_yaml("# Group config, for `warren config set`.\n", &document)
     }
@@ -117,16 +133,28 @@ impl ImportPlan {
     }
 
     /// Returns the shell commands that create the resources and store the secrets.
-    pub(super) fn commands(&self, group: &str, site_key: &str, resources_file: &Path) -> Vec<String> {
+    pub(super) fn commands(
+        &self,
+        group: &str,
+        site_key: &str,
+        resources_file: &Path,
+    ) -> Vec<String> {
         let group = quote_argument(group);
         let site_key = quote_argument(site_key);
         let file = quote_argument(&resources_file.display().to_string());
         // The expected revision keeps the command from replacing the resources of a group that is in use.
-        let mut commands =
-            vec![format!("warren config set --group {group} --file {file} --expect-revision 0")];
+        let mut commands = vec![format!(
+            "warren config set --group {group} --file {file} --expect-revision 0"
+        )];
         for SecretToSeal { name, flags } in &self.sealed_secrets {
-            let flags = flags.iter().map(|flag| quote_argument(flag)).collect::<Vec<_>>().join(" ");
-            commands.push(format!("warren secrets set {name} --group {group} --site-key {site_key} {flags}"));
+            let flags = flags
+                .iter()
+                .map(|flag| quote_argument(flag))
+                .collect::<Vec<_>>()
+                .join(" ");
+            commands.push(format!(
+                "warren secrets set {name} --group {group} --site-key {site_key} {flags}"
+            ));
         }
         commands
     }
@@ -144,7 +172,8 @@ impl UniqueNames {
     /// Fails if `text` has no ASCII letter or digit.
     pub(super) fn allocate(&mut self, node: &SourceNode, text: &str) -> Result<Name, ImportError> {
         let slugify = |text: &str| {
-            Name::slugify(text).map_err(|_| node.unsupported("the name needs an ASCII letter or digit"))
+            Name::slugify(text)
+                .map_err(|_| node.unsupported("the name needs an ASCII letter or digit"))
         };
         let base = slugify(text)?;
         let mut name = base.clone();
@@ -159,7 +188,11 @@ impl UniqueNames {
 
 /// Quotes an argument for this machine's shell.
 fn quote_argument(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:".contains(c)) {
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "/._-:".contains(c))
+    {
         word.to_owned()
     } else if cfg!(windows) {
         format!("\"{}\"", word.replace('"', "\"\""))
@@ -182,7 +215,11 @@ fn write_mapping(text: &mut String, entries: &Map<String, Value>, indent: usize)
     for (key, value) in entries {
         let is_plain = key.starts_with(|c: char| c.is_ascii_alphabetic())
             && !["null", "true", "false"].contains(&key.to_ascii_lowercase().as_str());
-        let key = if is_plain { key.clone() } else { json!(key).to_string() };
+        let key = if is_plain {
+            key.clone()
+        } else {
+            json!(key).to_string()
+        };
         let _ = write!(text, "{:indent$}{key}:", "");
         if let Some(nested) = value.as_object().filter(|nested| !nested.is_empty()) {
             text.push('\n');

@@ -93,7 +93,10 @@ fn indent_block_indicators(text: &str) -> String {
     let mut result = String::new();
     let mut previous = "";
     for line in text.split_inclusive('\n') {
-        if line.trim() == "|" && previous.trim_end().ends_with(':') && indent(line) == indent(previous) {
+        if line.trim() == "|"
+            && previous.trim_end().ends_with(':')
+            && indent(line) == indent(previous)
+        {
             result.push(' ');
         }
         result.push_str(line);
@@ -103,7 +106,11 @@ fn indent_block_indicators(text: &str) -> String {
 }
 
 fn build_tree(text: &str) -> Result<SourceNode, Finding> {
-    let error = |line, message: &str| Finding { line, key: String::new(), message: message.to_owned() };
+    let error = |line, message: &str| Finding {
+        line,
+        key: String::new(),
+        message: message.to_owned(),
+    };
     let mut anchors = HashMap::<usize, SourceNode>::new();
     // The unfinished collections with their anchor IDs. Keys and values alternate in a mapping.
     let mut open = Vec::<(SourceNode, usize)>::new();
@@ -113,20 +120,32 @@ fn build_tree(text: &str) -> Result<SourceNode, Finding> {
         let (event, span) = event.map_err(|cause| {
             let detail = match cause.kind() {
                 // The parser would quote the character, which may be the start of a password.
-                ErrorKind::UnexpectedCharacter { .. } => "unexpected character; quote the value".to_owned(),
+                ErrorKind::UnexpectedCharacter { .. } => {
+                    "unexpected character; quote the value".to_owned()
+                }
                 _ => cause.info(),
             };
             error(cause.marker().line(), &format!("invalid YAML: {detail}"))
         })?;
         let line = span.start.line();
-        let new_node = |shape| SourceNode { line, shape, ..SourceNode::default() };
+        let new_node = |shape| SourceNode {
+            line,
+            shape,
+            ..SourceNode::default()
+        };
         let (node, anchor) = match event {
-            Event::Scalar(text, ScalarStyle::Plain, anchor, _) if matches!(&*text, "" | "~" | "null") => {
+            Event::Scalar(text, ScalarStyle::Plain, anchor, _)
+                if matches!(&*text, "" | "~" | "null") =>
+            {
                 (new_node(NodeShape::Null), anchor)
             }
-            Event::Scalar(text, _, anchor, _) => (new_node(NodeShape::Scalar(text.into_owned())), anchor),
+            Event::Scalar(text, _, anchor, _) => {
+                (new_node(NodeShape::Scalar(text.into_owned())), anchor)
+            }
             Event::Alias(id) => {
-                let node = anchors.get(&id).ok_or_else(|| error(line, "an alias refers to itself"))?;
+                let node = anchors
+                    .get(&id)
+                    .ok_or_else(|| error(line, "an alias refers to itself"))?;
                 size += node.size();
                 (node.clone(), 0)
             }
@@ -139,7 +158,9 @@ fn build_tree(text: &str) -> Result<SourceNode, Finding> {
                 continue;
             }
             Event::SequenceEnd | Event::MappingEnd => {
-                let Some((mut node, anchor)) = open.pop() else { continue };
+                let Some((mut node, anchor)) = open.pop() else {
+                    continue;
+                };
                 node.pair_keys_with_values();
                 (node, anchor)
             }
@@ -150,12 +171,17 @@ fn build_tree(text: &str) -> Result<SourceNode, Finding> {
             anchors.insert(anchor, node.clone());
         }
         if size > MAX_TREE_BYTES || open.len() + node.depth() > MAX_DEPTH {
-            return Err(error(line, "the file is nested too deeply or has too many aliases"));
+            return Err(error(
+                line,
+                "the file is nested too deeply or has too many aliases",
+            ));
         }
         match open.last_mut() {
             Some((parent, _)) => parent.children.push(node),
             None if node.shape == NodeShape::Null => {}
-            None if root.is_some() => return Err(error(node.line, "expected only one YAML document")),
+            None if root.is_some() => {
+                return Err(error(node.line, "expected only one YAML document"));
+            }
             None => root = Some(node),
         }
     }
@@ -165,13 +191,17 @@ fn build_tree(text: &str) -> Result<SourceNode, Finding> {
 impl SourceNode {
     /// Returns the value of `key`, ignoring case, and marks the key as read. A null value counts as absent.
     pub(super) fn get(&self, key: &str) -> Option<&Self> {
-        let child = self.children.iter().find(|child| child.key.eq_ignore_ascii_case(key))?;
+        let child = self
+            .children
+            .iter()
+            .find(|child| child.key.eq_ignore_ascii_case(key))?;
         Some(child.mark_read()).filter(|child| child.shape != NodeShape::Null)
     }
 
     /// Like [`Self::get`], for a key without which the profile cannot be translated.
     pub(super) fn require(&self, key: &str) -> Result<&Self, ImportError> {
-        self.get(key).ok_or_else(|| self.unsupported(format_args!("`{key}` is missing")))
+        self.get(key)
+            .ok_or_else(|| self.unsupported(format_args!("`{key}` is missing")))
     }
 
     /// Returns the text of `key`, if it is present.
@@ -192,10 +222,9 @@ impl SourceNode {
     pub(super) fn text(&self) -> Result<&str, ImportError> {
         match &self.shape {
             NodeShape::Scalar(text) => Ok(text),
-            _ if self.get("encrypted").or(self.get("secret")).is_some() => {
-                Err(self
-                    .unsupported("the value is encrypted or in a secrets manager; enter it as plain text"))
-            }
+            _ if self.get("encrypted").or(self.get("secret")).is_some() => Err(self.unsupported(
+                "the value is encrypted or in a secrets manager; enter it as plain text",
+            )),
             _ => Err(self.malformed("expected a string")),
         }
     }
@@ -214,7 +243,12 @@ impl SourceNode {
 
     /// Returns the entries of a mapping, and marks their keys as read.
     pub(super) fn entries(&self) -> Result<Vec<&Self>, ImportError> {
-        Ok(self.mapping()?.children.iter().map(Self::mark_read).collect())
+        Ok(self
+            .mapping()?
+            .children
+            .iter()
+            .map(Self::mark_read)
+            .collect())
     }
 
     /// Returns the items of a list. Any other value counts as a list of one.
@@ -233,16 +267,23 @@ impl SourceNode {
 
     /// Returns the outermost keys under this node that have not been read.
     pub(super) fn unread(&self) -> Vec<&Self> {
-        let nested = self.children.iter().flat_map(|child| match child.progress.get() {
-            ReadProgress::Unread => vec![child],
-            ReadProgress::Read => child.unread(),
-            ReadProgress::Settled => Vec::new(),
-        });
+        let nested = self
+            .children
+            .iter()
+            .flat_map(|child| match child.progress.get() {
+                ReadProgress::Unread => vec![child],
+                ReadProgress::Read => child.unread(),
+                ReadProgress::Settled => Vec::new(),
+            });
         nested.collect()
     }
 
     pub(super) fn finding(&self, message: impl fmt::Display) -> Finding {
-        Finding { line: self.line, key: self.path.clone(), message: message.to_string() }
+        Finding {
+            line: self.line,
+            key: self.path.clone(),
+            message: message.to_string(),
+        }
     }
 
     pub(super) fn malformed(&self, message: impl fmt::Display) -> ImportError {
@@ -268,13 +309,21 @@ impl SourceNode {
         let mut nodes = std::mem::take(&mut self.children).into_iter();
         let mut merged = Vec::new();
         while let (Some(key), Some(value)) = (nodes.next(), nodes.next()) {
-            let name = if let NodeShape::Scalar(name) = key.shape { name } else { String::new() };
+            let name = if let NodeShape::Scalar(name) = key.shape {
+                name
+            } else {
+                String::new()
+            };
             match (name.as_str(), &value.shape) {
                 ("<<", NodeShape::Mapping) => merged.extend(value.children),
                 ("<<", NodeShape::Sequence) if value.children.iter().all(Self::is_mapping) => {
                     merged.extend(value.children.into_iter().flat_map(|item| item.children));
                 }
-                _ => self.children.push(Self { key: name, line: key.line, ..value }),
+                _ => self.children.push(Self {
+                    key: name,
+                    line: key.line,
+                    ..value
+                }),
             }
         }
         for entry in merged {
@@ -285,19 +334,32 @@ impl SourceNode {
     }
 
     fn size(&self) -> usize {
-        let text_len = if let NodeShape::Scalar(text) = &self.shape { text.len() } else { 0 };
-        size_of::<Self>() + self.key.len() + text_len + self.children.iter().map(Self::size).sum::<usize>()
+        let text_len = if let NodeShape::Scalar(text) = &self.shape {
+            text.len()
+        } else {
+            0
+        };
+        size_of::<Self>()
+            + self.key.len()
+            + text_len
+            + self.children.iter().map(Self::size).sum::<usize>()
     }
 
     fn depth(&self) -> usize {
-        self.children.iter().map(|child| child.depth() + 1).max().unwrap_or_default()
+        self.children
+            .iter()
+            .map(|child| child.depth() + 1)
+            .max()
+            .unwrap_or_default()
     }
 
     fn collect_secrets(&self, secrets: &mut KnownSecrets) {
         if let NodeShape::Scalar(text) = &self.shape {
             secrets.learn(&self.key, text);
         }
-        self.children.iter().for_each(|child| child.collect_secrets(secrets));
+        self.children
+            .iter()
+            .for_each(|child| child.collect_secrets(secrets));
     }
 
     fn assign_paths(&mut self, secrets: &KnownSecrets) -> Result<(), Finding> {
@@ -311,14 +373,22 @@ impl SourceNode {
                     // `{password: abc,def}` has a key `def` without a value.
                     NodeShape::Null if child.line == previous_line => false,
                     // The name of a section or a profile.
-                    NodeShape::Mapping => child.key.len() <= 128 && !child.key.contains([':', '=', '@']),
+                    NodeShape::Mapping => {
+                        child.key.len() <= 128 && !child.key.contains([':', '=', '@'])
+                    }
                     _ => secrets.allows_key(&child.key),
                 };
-                child.label = if is_shown { child.key.clone() } else { HIDDEN_KEY.to_owned() };
+                child.label = if is_shown {
+                    child.key.clone()
+                } else {
+                    HIDDEN_KEY.to_owned()
+                };
                 let separator = if self.path.is_empty() { "" } else { "." };
                 child.path = format!("{}{separator}{}", self.path, child.label);
                 if let Some(first) = lines.insert(child.key.clone(), child.line) {
-                    return Err(child.finding(format_args!("duplicate key, first used on line {first}")));
+                    return Err(
+                        child.finding(format_args!("duplicate key, first used on line {first}"))
+                    );
                 }
             }
             previous_line = child.line;

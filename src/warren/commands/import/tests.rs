@@ -17,7 +17,12 @@ use crate::cli::Cli;
 const EVERY_PROFILE: &str = include_str!("every_profile.yml");
 
 fn import(text: &str) -> ImportPlan {
-    translate("config.yml", &text.replace("$PW", "swordfish"), AgentOs::Unix).unwrap()
+    translate(
+        "config.yml",
+        &text.replace("$PW", "swordfish"),
+        AgentOs::Unix,
+    )
+    .unwrap()
 }
 
 fn commands(plan: &ImportPlan) -> Vec<String> {
@@ -27,7 +32,12 @@ fn commands(plan: &ImportPlan) -> Vec<String> {
 /// Returns everything that an import of `text` writes or prints.
 fn all_output(text: &str) -> String {
     match translate("config.yml", text, AgentOs::Unix) {
-        Ok(plan) => format!("{plan:?}{}{}{:?}", plan.resources_yaml(), plan.agent_yaml(), commands(&plan)),
+        Ok(plan) => format!(
+            "{plan:?}{}{}{:?}",
+            plan.resources_yaml(),
+            plan.agent_yaml(),
+            commands(&plan)
+        ),
         Err(error) => error.to_string(),
     }
 }
@@ -36,7 +46,12 @@ fn all_output(text: &str) -> String {
 fn every_profile_type_becomes_a_valid_resource() {
     let plan = import(EVERY_PROFILE);
     let describe = plan.resources.iter().map(|resource| {
-        format!("{} {} {}", resource.name, resource.r#type, resource.target.as_deref().unwrap_or("-"))
+        format!(
+            "{} {} {}",
+            resource.name,
+            resource.r#type,
+            resource.target.as_deref().unwrap_or("-")
+        )
     });
     let expected = [
         "orders postgres pg.plant.example:5432",
@@ -67,12 +82,20 @@ fn every_profile_type_becomes_a_valid_resource() {
         "telemetry tcp k1.plant.example:9093",
         "telemetry-2 tcp k2.plant.example:9093",
     ];
-    assert_eq!(describe.collect::<Vec<_>>(), expected, "{:#?}", plan.untranslated);
+    assert_eq!(
+        describe.collect::<Vec<_>>(),
+        expected,
+        "{:#?}",
+        plan.untranslated
+    );
     GroupDocument::parse("resources.yaml", &plan.resources_yaml()).unwrap();
     let document = parse_yaml("resources.yaml", &plan.resources_yaml()).unwrap();
     for (pointer, value) in [
         ("orders/postgres/database", json!("0042")),
-        ("orders/postgres/tls", json!({"mode": "verify", "ca": {"secret": "orders-ca"}})),
+        (
+            "orders/postgres/tls",
+            json!({"mode": "verify", "ca": {"secret": "orders-ca"}}),
+        ),
         ("ledger/fallback_targets", json!(["[fd00::2]:5433"])),
         ("payroll/sqlserver/database", json!("pay")),
         ("erp_rac/fallback_targets", json!(["rac-b:1521"])),
@@ -80,7 +103,11 @@ fn every_profile_type_becomes_a_valid_resource() {
         ("intranet/http/auth/ntlm/user", json!(r"PLANT\web")),
         ("edi/callers", json!("token")),
     ] {
-        assert_eq!(document.pointer(&format!("/resources/{pointer}")), Some(&value), "{pointer}");
+        assert_eq!(
+            document.pointer(&format!("/resources/{pointer}")),
+            Some(&value),
+            "{pointer}"
+        );
     }
 }
 
@@ -91,54 +118,90 @@ fn agent_accepts_the_generated_config() {
     let file = dir.path().join("agent.yaml");
     let password = dir.path().join("proxy.password");
     fs::write(&password, "x").unwrap();
-    let text = plan.agent_yaml().replace("/etc/warren/proxy.password", password.to_str().unwrap());
-    fs::write(&file, format!("{text}gateways: [https://gateway.example.com]\n")).unwrap();
+    let text = plan
+        .agent_yaml()
+        .replace("/etc/warren/proxy.password", password.to_str().unwrap());
+    fs::write(
+        &file,
+        format!("{text}gateways: [https://gateway.example.com]\n"),
+    )
+    .unwrap();
     AgentConfig::load(Some(&file), ConfigOverrides::default()).unwrap();
     let source = "exec:az keyvault secret show --vault-name other-vault --name orders-password --query value \
                   --output tsv";
-    let tag =
-        json!(["/opt/tag", r#"{"path":"{file}","raw":"{!file}"}"#, {"value": "--force", "if": "force"}]);
+    let tag = json!(["/opt/tag", r#"{"path":"{file}","raw":"{!file}"}"#, {"value": "--force", "if": "force"}]);
     for (pointer, value) in [
-        ("/proxy/url", json!("http://svc%20proxy@proxy.plant.example:3128")),
+        (
+            "/proxy/url",
+            json!("http://svc%20proxy@proxy.plant.example:3128"),
+        ),
         ("/log/filter", json!("warn")),
         ("/remote_logs", json!(false)),
         ("/secrets/orders-2/source", json!(source)),
         ("/commands/maintenance/tag/run", tag),
-        ("/commands/maintenance/tag/parameters/force", json!(r"(?:1|a\.b)?")),
-        ("/commands/maintenance/count/run", json!(["/usr/bin/env", "sh", "-c", "wc -l < \"{file}\""])),
+        (
+            "/commands/maintenance/tag/parameters/force",
+            json!(r"(?:1|a\.b)?"),
+        ),
+        (
+            "/commands/maintenance/count/run",
+            json!(["/usr/bin/env", "sh", "-c", "wc -l < \"{file}\""]),
+        ),
         ("/commands/maintenance/count/timeout", json!("3600s")),
     ] {
         assert_eq!(plan.agent.pointer(pointer), Some(&value), "{pointer}");
     }
     let on_windows = translate("config.yml", EVERY_PROFILE, AgentOs::Windows).unwrap();
-    assert_eq!(on_windows.agent["folders"], json!({"scans": {"path": r"D:\Scans", "writable": true}}));
+    assert_eq!(
+        on_windows.agent["folders"],
+        json!({"scans": {"path": r"D:\Scans", "writable": true}})
+    );
 }
 
 #[test]
 fn printed_commands_parse_and_keep_each_profiles_tls_requirement() {
     let commands = commands(&import(EVERY_PROFILE));
     for command in &commands {
-        Cli::try_parse_from(command.replace("plant ca", "ca").replace('\'', "").split(' ')).unwrap();
+        Cli::try_parse_from(
+            command
+                .replace("plant ca", "ca")
+                .replace('\'', "")
+                .split(' '),
+        )
+        .unwrap();
     }
     for (name, end) in [
         (
             "orders",
             "--for pg.plant.example:5432 --use database --min-tls verify --server-ca '/etc/pki/plant ca.pem'",
         ),
-        ("orders-ca", "--use ca-bundle --from-file '/etc/pki/plant ca.pem'"),
-        ("ledger", "--for '[fd00::2]:5433' --use database --min-tls verify"),
+        (
+            "orders-ca",
+            "--use ca-bundle --from-file '/etc/pki/plant ca.pem'",
+        ),
+        (
+            "ledger",
+            "--for '[fd00::2]:5433' --use database --min-tls verify",
+        ),
         ("parts", "--min-tls none"),
         ("payroll", "--min-tls require"),
         ("crm", "--use database"),
         ("reports", "--use authorization"),
     ] {
         let start = format!("warren secrets set {name} ");
-        assert!(commands.iter().any(|line| line.starts_with(&start) && line.ends_with(end)), "{commands:#?}");
+        assert!(
+            commands
+                .iter()
+                .any(|line| line.starts_with(&start) && line.ends_with(end)),
+            "{commands:#?}"
+        );
     }
 }
 
 fn import_url(url: &str) -> ImportPlan {
-    import(&format!("database:\n  a: {{url: 'jdbc:{url}', username: u, password: $PW}}\n"))
+    import(&format!(
+        "database:\n  a: {{url: 'jdbc:{url}', username: u, password: $PW}}\n"
+    ))
 }
 
 #[test]
@@ -148,47 +211,115 @@ fn each_drivers_tls_options_become_the_secrets_policy() {
         ("postgresql://h/d?sslmode=prefer&ssl=true", "prefer", ""),
         ("postgresql://h/d?sslmode=require", "prefer", "require"),
         ("postgresql://h/d?ssl", "prefer", "verify"),
-        ("postgresql://h/d?sslmode=verify-full&trustServerCertificate=true", "prefer", "verify"),
-        ("postgresql://h/d?sslmode=verify-full&sslrootcert=/ca.pem", "verify", with_ca),
-        ("postgresql://h/d?sslmode=disable&sslrootcert=/ca.pem", "disable", "none"),
-        ("postgresql://h/d?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory", "prefer", "require"),
+        (
+            "postgresql://h/d?sslmode=verify-full&trustServerCertificate=true",
+            "prefer",
+            "verify",
+        ),
+        (
+            "postgresql://h/d?sslmode=verify-full&sslrootcert=/ca.pem",
+            "verify",
+            with_ca,
+        ),
+        (
+            "postgresql://h/d?sslmode=disable&sslrootcert=/ca.pem",
+            "disable",
+            "none",
+        ),
+        (
+            "postgresql://h/d?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory",
+            "prefer",
+            "require",
+        ),
         ("mysql://h/d?sslMode=VERIFY_IDENTITY", "require", "verify"),
-        ("mysql://h/d?requireSSL=false&useSSL=TRUE", "require", "require"),
+        (
+            "mysql://h/d?requireSSL=false&useSSL=TRUE",
+            "require",
+            "require",
+        ),
         ("mysql://h/d?useSSL=false", "prefer", ""),
         ("mariadb://h/d?sslMode=trust", "require", "require"),
         ("mariadb://h/d?useSsl=true", "require", "verify"),
-        ("mariadb://h/d?sslMode=verify-ca&serverSslCert=/ca.pem", "verify", with_ca),
+        (
+            "mariadb://h/d?sslMode=verify-ca&serverSslCert=/ca.pem",
+            "verify",
+            with_ca,
+        ),
         ("sqlserver://h;encrypt=True", "require", "verify"),
-        ("sqlserver://h;ssl=false;encrypt=mandatory", "require", "verify"),
-        ("sqlserver://h;encrypt=true;trustServerCertificate=True", "require", "require"),
-        ("sqlserver://h;encrypt=strict;trustServerCertificate=true", "require", "verify"),
+        (
+            "sqlserver://h;ssl=false;encrypt=mandatory",
+            "require",
+            "verify",
+        ),
+        (
+            "sqlserver://h;encrypt=true;trustServerCertificate=True",
+            "require",
+            "require",
+        ),
+        (
+            "sqlserver://h;encrypt=strict;trustServerCertificate=true",
+            "require",
+            "verify",
+        ),
         ("jtds:sqlserver://h/d;ssl=authenticate", "require", "verify"),
         ("jtds:sqlserver://h/d;ssl=require", "require", "require"),
     ] {
         let plan = import_url(url);
         let sealing = &commands(&plan)[1];
-        assert_eq!(sealing.split_once("--min-tls ").map_or("", |(_, rest)| rest), min_tls, "{url}");
-        assert!(plan.resources_yaml().contains(&format!("mode: \"{mode}\"")), "{url}");
+        assert_eq!(
+            sealing
+                .split_once("--min-tls ")
+                .map_or("", |(_, rest)| rest),
+            min_tls,
+            "{url}"
+        );
+        assert!(
+            plan.resources_yaml().contains(&format!("mode: \"{mode}\"")),
+            "{url}"
+        );
     }
 }
 
 #[test]
 fn tls_and_host_options_without_an_equivalent_are_reported() {
     for (url, expected) in [
-        ("postgresql://h/d?sslmode=verifyfull", "skipped: `sslmode` has an unknown value"),
-        ("sqlserver://h;encrypt=always", "skipped: `encrypt` has an unknown value"),
-        ("postgresql://h/d?sslfactory=example.Pinning", "skipped: `sslfactory` has an unknown value"),
+        (
+            "postgresql://h/d?sslmode=verifyfull",
+            "skipped: `sslmode` has an unknown value",
+        ),
+        (
+            "sqlserver://h;encrypt=always",
+            "skipped: `encrypt` has an unknown value",
+        ),
+        (
+            "postgresql://h/d?sslfactory=example.Pinning",
+            "skipped: `sslfactory` has an unknown value",
+        ),
         (
             "sqlserver://h;encrypt=true;trustStore=/a.jks",
             "`trustStore` protects the connection to the server",
         ),
-        ("postgresql://h,i/d?targetServerType=primary", "`targetServerType` selects a host"),
+        (
+            "postgresql://h,i/d?targetServerType=primary",
+            "`targetServerType` selects a host",
+        ),
         ("postgresql://h,i/d", "even if it is a standby"),
-        ("postgresql://h/d?sslmode=verify-ca", "including its host name"),
+        (
+            "postgresql://h/d?sslmode=verify-ca",
+            "including its host name",
+        ),
     ] {
         let plan = import_url(url);
-        let report: Vec<_> = plan.untranslated.iter().chain(&plan.notes).map(ToString::to_string).collect();
-        assert!(report.iter().any(|line| line.contains(expected)), "{url}: {report:#?}");
+        let report: Vec<_> = plan
+            .untranslated
+            .iter()
+            .chain(&plan.notes)
+            .map(ToString::to_string)
+            .collect();
+        assert!(
+            report.iter().any(|line| line.contains(expected)),
+            "{url}: {report:#?}"
+        );
     }
 }
 
@@ -214,30 +345,58 @@ fn untranslated_and_unknown_keys_are_reported() {
         "scripts.loop: skipped",
         ": telemetry: unknown key",
     ] {
-        assert!(report.iter().any(|line| line.contains(expected)), "{expected}\n{report:#?}");
+        assert!(
+            report.iter().any(|line| line.contains(expected)),
+            "{expected}\n{report:#?}"
+        );
     }
-    assert_eq!(report.iter().filter(|line| line.ends_with("unknown key")).count(), 2, "{report:#?}");
+    assert_eq!(
+        report
+            .iter()
+            .filter(|line| line.ends_with("unknown key"))
+            .count(),
+        2,
+        "{report:#?}"
+    );
 }
 
 #[test]
 fn malformed_input_is_reported_with_its_line() {
-    let aliases: String =
-        (1..9).map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9))).collect();
+    let aliases: String = (1..9)
+        .map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9)))
+        .collect();
     for (text, expected) in [
         ("", "line 1: the file is empty"),
         ("- a\n", "line 1: expected a mapping"),
-        ("files: {}\ndatabase: none\n", "line 2: database: expected a mapping"),
-        ("database:\n  a:\n    password: @x\n", "line 3: invalid YAML: unexpected character; quote"),
-        ("sftp:\n  a:\n    host: h\n    port: 70000\n", "line 4: sftp.a.port: expected a port"),
+        (
+            "files: {}\ndatabase: none\n",
+            "line 2: database: expected a mapping",
+        ),
+        (
+            "database:\n  a:\n    password: @x\n",
+            "line 3: invalid YAML: unexpected character; quote",
+        ),
+        (
+            "sftp:\n  a:\n    host: h\n    port: 70000\n",
+            "line 4: sftp.a.port: expected a port",
+        ),
         (
             "files:\n  a: {base: /a}\n  a: {base: /b}\n",
             "line 3: files.a: duplicate key, first used on line 2",
         ),
-        ("files:\n  a:\n    base: [/a]\n", "line 3: files.a.base: expected a string"),
-        ("files: {}\n---\nldap: {}\n", "line 3: expected only one YAML document"),
+        (
+            "files:\n  a:\n    base: [/a]\n",
+            "line 3: files.a.base: expected a string",
+        ),
+        (
+            "files: {}\n---\nldap: {}\n",
+            "line 3: expected only one YAML document",
+        ),
         (format!("a0: &a0 x\n{aliases}").as_str(), "too many aliases"),
     ] {
-        let error = translate("config.yml", text, AgentOs::Unix).unwrap_err().to_string();
+        let error = translate("config.yml", text, AgentOs::Unix)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{text}\n{error}");
     }
 }
@@ -251,17 +410,32 @@ fn end_of_a_password_is_not_taken_for_a_domain_or_a_host() {
         ("parts:$PW@", "svc:P@zz/word@"),
     ] {
         let output = all_output(&EVERY_PROFILE.replace(from, to).replace("$PW", "swordfish"));
-        assert!(output.contains("is ambiguous") && !output.contains("zz"), "{to}: {output}");
+        assert!(
+            output.contains("is ambiguous") && !output.contains("zz"),
+            "{to}: {output}"
+        );
     }
 }
 
 #[test]
 fn ca_path_that_a_shell_would_expand_is_replaced() {
-    for path in ["C:/$(calc).pem", "C:/a`b.pem", "C:/%TEMP%.pem", "C:/a\"b.pem", "C:/a'b.pem"] {
+    for path in [
+        "C:/$(calc).pem",
+        "C:/a`b.pem",
+        "C:/%TEMP%.pem",
+        "C:/a\"b.pem",
+        "C:/a'b.pem",
+    ] {
         let profile = "url: 'jdbc:postgresql://h/d', username: u, password: $PW";
-        let plan = import(&format!("database:\n  a: {{{profile}, sslrootcert: {}}}\n", json!(path)));
+        let plan = import(&format!(
+            "database:\n  a: {{{profile}, sslrootcert: {}}}\n",
+            json!(path)
+        ));
         let printed = commands(&plan).join("\n");
-        assert!(printed.contains("--from-file ca-") && !printed.contains("C:/"), "{printed}");
+        assert!(
+            printed.contains("--from-file ca-") && !printed.contains("C:/"),
+            "{printed}"
+        );
     }
 }
 
@@ -269,7 +443,10 @@ fn ca_path_that_a_shell_would_expand_is_replaced() {
 fn password_with_a_space_reaches_no_output() {
     for text in PLACEMENTS.iter().chain([&EVERY_PROFILE]) {
         let output = all_output(&text.replace("$PW", "quartz1 zircon2"));
-        assert!(!output.contains("quartz1") && !output.contains("zircon2"), "{text}\n{output}");
+        assert!(
+            !output.contains("quartz1") && !output.contains("zircon2"),
+            "{text}\n{output}"
+        );
     }
 }
 

@@ -44,13 +44,18 @@ const PROFILE_SECTIONS: [(&str, TranslateFn); 13] = [
     ("files", folder),
     ("command_line_scripts", scripts::command_set),
     ("ftp", forwarded::ftp),
-    ("sftp", |translator, profile| forwarded::host_and_port(translator, profile, 22)),
-    ("smb", |translator, profile| forwarded::host_and_port(translator, profile, 445)),
+    ("sftp", |translator, profile| {
+        forwarded::host_and_port(translator, profile, 22)
+    }),
+    ("smb", |translator, profile| {
+        forwarded::host_and_port(translator, profile, 445)
+    }),
     ("sap", forwarded::sap),
     ("jms", forwarded::jms),
     ("kafka", forwarded::kafka),
     ("extensions", |_, profile| {
-        Err(profile.unsupported("Warren does not run Java extensions; use a command or an HTTP service"))
+        Err(profile
+            .unsupported("Warren does not run Java extensions; use a command or an HTTP service"))
     }),
 ];
 
@@ -73,23 +78,44 @@ struct Translator {
 pub(super) fn translate(origin: &str, text: &str, os: AgentOs) -> Result<ImportPlan, ConfigError> {
     let to_error = |mut findings: Vec<Finding>| {
         findings.sort_by_key(|finding| finding.line);
-        let problems = findings.into_iter().map(|Finding { line, key, message }| ConfigProblem {
-            path: key,
-            message,
-            location: ProblemLocation::Line { file: origin.to_owned(), line },
-        });
-        ConfigError { origin: origin.to_owned(), problems: problems.collect() }
+        let problems = findings
+            .into_iter()
+            .map(|Finding { line, key, message }| ConfigProblem {
+                path: key,
+                message,
+                location: ProblemLocation::Line {
+                    file: origin.to_owned(),
+                    line,
+                },
+            });
+        ConfigError {
+            origin: origin.to_owned(),
+            problems: problems.collect(),
+        }
     };
     let (root, secrets) = source::parse(text).map_err(|finding| to_error(vec![finding]))?;
     let plan = ImportPlan::default();
     let names = UniqueNames::default();
-    let mut translator = Translator { plan, errors: Vec::new(), names, secrets, secrets_manager: None, os };
+    let mut translator = Translator {
+        plan,
+        errors: Vec::new(),
+        names,
+        secrets,
+        secrets_manager: None,
+        os,
+    };
     translator.attempt(&root, translate_sections);
-    let Translator { mut plan, errors, .. } = translator;
+    let Translator {
+        mut plan, errors, ..
+    } = translator;
     if !errors.is_empty() {
         return Err(to_error(errors));
     }
-    plan.untranslated.extend(root.unread().into_iter().map(|node| node.finding("unknown key")));
+    plan.untranslated.extend(
+        root.unread()
+            .into_iter()
+            .map(|node| node.finding("unknown key")),
+    );
     plan.untranslated.sort_by_key(|finding| finding.line);
     plan.notes.sort_by_key(|finding| finding.line);
     Ok(plan)
@@ -102,7 +128,9 @@ fn translate_sections(translator: &mut Translator, root: &SourceNode) -> Result<
         }
     }
     for (key, translate) in PROFILE_SECTIONS {
-        let Some(section) = root.get(key) else { continue };
+        let Some(section) = root.get(key) else {
+            continue;
+        };
         translator.attempt(section, |translator, section| {
             for profile in section.entries()? {
                 translator.attempt(profile, translate);
@@ -128,10 +156,18 @@ impl Translator {
             Err(ImportError::Unsupported(finding)) => {
                 self.plan.notes.truncate(notes);
                 self.plan.untranslated.truncate(untranslated);
-                let key = finding.key.strip_prefix(&node.path).and_then(|rest| rest.strip_prefix('.'));
+                let key = finding
+                    .key
+                    .strip_prefix(&node.path)
+                    .and_then(|rest| rest.strip_prefix('.'));
                 let key = key.map(|key| format!("{key}: ")).unwrap_or_default();
-                let skipped = node.settle().finding(format_args!("skipped: {key}{}", finding.message));
-                self.plan.untranslated.push(Finding { line: finding.line, ..skipped });
+                let skipped = node
+                    .settle()
+                    .finding(format_args!("skipped: {key}{}", finding.message));
+                self.plan.untranslated.push(Finding {
+                    line: finding.line,
+                    ..skipped
+                });
             }
         }
     }
@@ -173,18 +209,31 @@ fn folder(translator: &mut Translator, profile: &SourceNode) -> Result<(), Impor
         return Err(base.unsupported("the path may contain a credential"));
     }
     if !translator.os.is_absolute_path(path) {
-        return Err(base.unsupported("not an absolute path on the agents' operating system (see --agent-os)"));
+        return Err(base
+            .unsupported("not an absolute path on the agents' operating system (see --agent-os)"));
     }
     let name = translator.name_for(profile)?;
-    translator.plan.add_resource(profile, name.clone(), "folder", &[], json!({"folder": {"name": name}}))?;
+    translator.plan.add_resource(
+        profile,
+        name.clone(),
+        "folder",
+        &[],
+        json!({"folder": {"name": name}}),
+    )?;
     translator.plan.agent["folders"][name.as_str()] = json!({"path": path, "writable": true});
-    translator.note(profile, "the folder is writable; a systemd service needs `ReadWritePaths` for it");
+    translator.note(
+        profile,
+        "the folder is writable; a systemd service needs `ReadWritePaths` for it",
+    );
     Ok(())
 }
 
 fn proxy(translator: &mut Translator, section: &SourceNode) -> Result<(), ImportError> {
     let target = address::from_keys(section, "host", None)?;
-    let user = section.text_of("username")?.map(|user| check_name(section, user)).transpose()?;
+    let user = section
+        .text_of("username")?
+        .map(|user| check_name(section, user))
+        .transpose()?;
     let prefix = user.map(|user| format!("{}@", utf8_percent_encode(user, NON_ALPHANUMERIC)));
     let mut proxy = json!({"url": format!("http://{}{target}", prefix.unwrap_or_default())});
     if let Some(password) = user.and_then(|_| section.get("password")) {
@@ -193,8 +242,10 @@ fn proxy(translator: &mut Translator, section: &SourceNode) -> Result<(), Import
             AgentOs::Windows => r"C:\ProgramData\Warren\proxy.password",
         };
         proxy["password_file"] = json!(path);
-        translator
-            .note(password.settle(), format_args!("save the password in {path} before starting an agent"));
+        translator.note(
+            password.settle(),
+            format_args!("save the password in {path} before starting an agent"),
+        );
     }
     translator.plan.agent["proxy"] = proxy;
     Ok(())
@@ -204,34 +255,67 @@ fn logging(translator: &mut Translator, section: &SourceNode) -> Result<(), Impo
     if let Some(is_remote) = section.flag("cloud")? {
         translator.plan.agent["remote_logs"] = json!(is_remote);
     }
-    for logger in section.entries()?.into_iter().filter(|node| !node.key.eq_ignore_ascii_case("cloud")) {
+    for logger in section
+        .entries()?
+        .into_iter()
+        .filter(|node| !node.key.eq_ignore_ascii_case("cloud"))
+    {
         let level = logger.text().unwrap_or_default().to_ascii_lowercase();
-        if logger.key == "workato" && ["error", "warn", "info", "debug", "trace"].contains(&level.as_str()) {
+        if logger.key == "workato"
+            && ["error", "warn", "info", "debug", "trace"].contains(&level.as_str())
+        {
             translator.plan.agent["log"]["filter"] = json!(level);
         } else {
-            translator.omit(logger, "Warren has no such logger or level; see `log.filter`");
+            translator.omit(
+                logger,
+                "Warren has no such logger or level; see `log.filter`",
+            );
         }
     }
     Ok(())
 }
 
 fn http(translator: &mut Translator, section: &SourceNode) -> Result<(), ImportError> {
-    translator.plan.untranslated.push(
-        section.finding("the file does not name the HTTP servers; create an `http` resource for each one"),
+    translator.plan.untranslated.push(section.finding(
+        "the file does not name the HTTP servers; create an `http` resource for each one",
+    ));
+    translator.omit_keys(
+        section,
+        &["ssl", "trustAll", "verifyHost"],
+        "set TLS on each `http` resource",
     );
-    translator.omit_keys(section, &["ssl", "trustAll", "verifyHost"], "set TLS on each `http` resource");
-    translator.omit_keys(section, &["connectTimeout"], "`dial_timeout` is similar, but affects all targets");
-    translator.omit_keys(section, &["keepAlive"], "not needed, because agents reuse HTTP connections");
+    translator.omit_keys(
+        section,
+        &["connectTimeout"],
+        "`dial_timeout` is similar, but affects all targets",
+    );
+    translator.omit_keys(
+        section,
+        &["keepAlive"],
+        "not needed, because agents reuse HTTP connections",
+    );
     Ok(())
 }
 
 fn server(translator: &mut Translator, section: &SourceNode) -> Result<(), ImportError> {
-    translator.omit_keys(section, &["classpath"], "not needed, because drivers run in the client");
-    translator.omit_keys(section, &["staging"], "not needed, because agents do not stage data on disk");
+    translator.omit_keys(
+        section,
+        &["classpath"],
+        "not needed, because drivers run in the client",
+    );
+    translator.omit_keys(
+        section,
+        &["staging"],
+        "not needed, because agents do not stage data on disk",
+    );
     Ok(())
 }
 
 fn config(translator: &mut Translator, section: &SourceNode) -> Result<(), ImportError> {
-    translator.omit_keys(section, &["autoReload"], "agents reload their config file on SIGHUP");
+    translator.omit_keys(
+        section,
+        &["autoReload"],
+        "agents reload their config file on SIGHUP",
+    );
     Ok(())
 }

@@ -52,13 +52,18 @@ pub(crate) struct AuditListArgs {
     failed: bool,
 }
 
-pub(crate) async fn run(command: ApiCommand<AuditCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<AuditCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let AuditCommand::List(args) = command.subcommand;
     let request = v1::ListAuditRequest {
         page_size: args.limit,
         page_token: args.before.map(|id| id.to_string()).unwrap_or_default(),
         since_time: args.since.and_then(to_api_timestamp),
-        until_time: args.until.map(|until| to_api_timestamp(until).unwrap_or_default()),
+        until_time: args
+            .until
+            .map(|until| to_api_timestamp(until).unwrap_or_default()),
         search: args.search.unwrap_or_default(),
         actor: args.actor.unwrap_or_default(),
         action: args.action.unwrap_or_default(),
@@ -67,10 +72,23 @@ pub(crate) async fn run(command: ApiCommand<AuditCommand>, format: OutputFormat)
     };
     let response = with_deadline(command.api.connect().await?.audit().list(request)).await?;
     let is_full = u32::try_from(response.entries.len()).is_ok_and(|count| count >= args.limit);
-    if let Some(last) = response.entries.last().filter(|_| is_full && format.is_table()) {
-        print_stderr(format_args!("To see older entries, add --before {}", last.id));
+    if let Some(last) = response
+        .entries
+        .last()
+        .filter(|_| is_full && format.is_table())
+    {
+        print_stderr(format_args!(
+            "To see older entries, add --before {}",
+            last.id
+        ));
     }
-    format.show(&response.entries.into_iter().map(AuditEntryView::from).collect::<RowList<_>>())
+    format.show(
+        &response
+            .entries
+            .into_iter()
+            .map(AuditEntryView::from)
+            .collect::<RowList<_>>(),
+    )
 }
 
 /// Converts `at` to an API timestamp. Returns `None` for a time before 1970.

@@ -34,12 +34,25 @@ pub(crate) struct EventPageArgs {
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) limit: u32,
     /// Show the next page of results, using the token printed with the previous page
-    #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) page_token: String,
 }
 
-pub(crate) async fn run(command: ApiCommand<EventsCommand>, format: OutputFormat) -> anyhow::Result<()> {
-    let EventsCommand::List { customer, group, kind, page } = command.subcommand;
+pub(crate) async fn run(
+    command: ApiCommand<EventsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let EventsCommand::List {
+        customer,
+        group,
+        kind,
+        page,
+    } = command.subcommand;
     let request = v1::ListLifecycleEventsRequest {
         customer: customer.unwrap_or_default(),
         group: group.unwrap_or_default(),
@@ -49,7 +62,21 @@ pub(crate) async fn run(command: ApiCommand<EventsCommand>, format: OutputFormat
         page_size: page.limit,
         page_token: page.page_token,
     };
-    let response = with_deadline(command.api.connect().await?.lifecycle_events().list(request)).await?;
+    let response = with_deadline(
+        command
+            .api
+            .connect()
+            .await?
+            .lifecycle_events()
+            .list(request),
+    )
+    .await?;
     PaginationArgs::print_next_page_hint(&response.next_page_token);
-    format.show(&response.events.into_iter().map(EventView::from).collect::<RowList<_>>())
+    format.show(
+        &response
+            .events
+            .into_iter()
+            .map(EventView::from)
+            .collect::<RowList<_>>(),
+    )
 }

@@ -29,16 +29,32 @@ pub(crate) async fn run(
     match command.subcommand {
         NotificationsCommand::List => {
             let response = with_deadline(notifications.list(v1::ListReceiversRequest {})).await?;
-            format.show(&response.receivers.into_iter().map(AlertReceiverView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .receivers
+                    .into_iter()
+                    .map(AlertReceiverView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         NotificationsCommand::Test { receiver } => {
-            let request = v1::TestReceiverRequest { receiver: receiver.clone() };
+            let request = v1::TestReceiverRequest {
+                receiver: receiver.clone(),
+            };
             let warning = with_deadline(notifications.test(request)).await?.warning;
             let message = match warning.as_str() {
                 "" => format!("Test notification delivered to {receiver}."),
-                _ => format!("Test notification to {receiver} was only partly delivered: {warning}"),
+                _ => {
+                    format!("Test notification to {receiver} was only partly delivered: {warning}")
+                }
             };
-            format.show_result(&TestNotificationOutput { tested: &receiver, warning: &warning }, message)
+            format.show_result(
+                &TestNotificationOutput {
+                    tested: &receiver,
+                    warning: &warning,
+                },
+                message,
+            )
         }
     }
 }

@@ -109,8 +109,9 @@ async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
     let mut pages = Vec::new();
     let mut failure = None;
     for name in names {
-        for address in
-            lookup_host(name.as_str()).await.with_context(|| format!("failed to resolve {name}"))?
+        for address in lookup_host(name.as_str())
+            .await
+            .with_context(|| format!("failed to resolve {name}"))?
         {
             match fetch(&address.to_string(), "/metrics").await {
                 Ok(page) => pages.push(page),
@@ -126,8 +127,15 @@ async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
 
 /// Connects to a resource's port. The gateway refuses or resets a session that does not reach its target.
 async fn open_session(address: &str) -> Result<String, CliError> {
-    let failed = || CliError::new(Exit::Failed, format!("failed to open a session to {address}"));
-    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| failed())?;
+    let failed = || {
+        CliError::new(
+            Exit::Failed,
+            format!("failed to open a session to {address}"),
+        )
+    };
+    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address))
+        .await
+        .map_err(|_| failed())?;
     let mut stream = connected.map_err(|error| failed().with_source(error))?;
     match timeout(SESSION_OBSERVATION, stream.read(&mut [0; 1])).await {
         Ok(Err(error)) => Err(failed().with_source(error)),
@@ -153,9 +161,11 @@ async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
     match status {
         200 => Ok(body.to_owned()),
         503 => Err(CliError::new(Exit::Failed, body.trim_end()).into()),
-        other => {
-            Err(CliError::new(Exit::Failed, format!("http://{address}{path} returned status {other}")).into())
-        }
+        other => Err(CliError::new(
+            Exit::Failed,
+            format!("http://{address}{path} returned status {other}"),
+        )
+        .into()),
     }
 }
 
@@ -169,14 +179,22 @@ async fn http_get(address: &str, path: &str) -> std::io::Result<String> {
     let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
-    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_end(&mut response)
+        .await?;
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Returns the status code and body of a raw HTTP response.
 fn parse_response(response: &str) -> Option<(u16, &str)> {
     let (head, body) = response.split_once("\r\n\r\n")?;
-    let status = head.strip_prefix("HTTP/1.1 ")?.split(' ').next()?.parse().ok()?;
+    let status = head
+        .strip_prefix("HTTP/1.1 ")?
+        .split(' ')
+        .next()?
+        .parse()
+        .ok()?;
     Some((status, body))
 }
 
@@ -208,8 +226,10 @@ mod tests {
     async fn not_ready_reason_is_printed() {
         let observer = MetricsServer::bind("0.0.0.0:0".parse().unwrap()).unwrap();
         let address = observer.address.to_string();
-        let (sender, readiness) =
-            watch::channel(ConditionSet::from_iter([Condition::new(ConditionKind::ShuttingDown, "")]));
+        let (sender, readiness) = watch::channel(ConditionSet::from_iter([Condition::new(
+            ConditionKind::ShuttingDown,
+            "",
+        )]));
         let _serving = observer.serve(Telemetry::detached(), readiness, None);
         let not_ready = probe(address.clone(), false).await.unwrap_err();
         assert!(
@@ -233,11 +253,19 @@ mod tests {
         };
         let (message, ()) = tokio::join!(probe(address, false), ssh_server);
         let (exit, message) = message.unwrap_err();
-        assert!(exit == Exit::Failed && message.contains("invalid HTTP response"), "{message}");
+        assert!(
+            exit == Exit::Failed && message.contains("invalid HTTP response"),
+            "{message}"
+        );
         // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (exit, message) = probe(closed.local_addr().unwrap().to_string(), false).await.unwrap_err();
-        assert!(exit == Exit::Unreachable && message.contains("no response from 127.0.0.1"), "{message}");
+        let (exit, message) = probe(closed.local_addr().unwrap().to_string(), false)
+            .await
+            .unwrap_err();
+        assert!(
+            exit == Exit::Unreachable && message.contains("no response from 127.0.0.1"),
+            "{message}"
+        );
     }
 }

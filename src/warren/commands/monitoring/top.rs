@@ -80,17 +80,30 @@ struct TopRow {
 pub(crate) async fn run(args: TopArgs, format: OutputFormat) -> anyhow::Result<()> {
     // Reconnect for each refresh, so that a rotated token file is read again.
     let load = async || load_snapshot(&args.api.connect().await?).await;
-    if args.once { format.show(&load().await?) } else { format.watch(load).await }
+    if args.once {
+        format.show(&load().await?)
+    } else {
+        format.watch(load).await
+    }
 }
 
 async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
     let traffic = with_deadline(api.traffic().get_current(v1::GetCurrentTrafficRequest {})).await?;
     let groups = list_groups_unhealthy_first(api, MAX_GROUPS).await?;
     // Idle agents and resources fill any remaining rows.
-    let request = v1::ListAgentsRequest { exclude_revoked: true, page_size: MAX_ROWS, ..Default::default() };
+    let request = v1::ListAgentsRequest {
+        exclude_revoked: true,
+        page_size: MAX_ROWS,
+        ..Default::default()
+    };
     let agents = with_deadline(api.agents().list(request)).await?.agents;
-    let request = v1::ListResourcesRequest { page_size: MAX_ROWS, ..Default::default() };
-    let resources = with_deadline(api.resources().list(request)).await?.resources;
+    let request = v1::ListResourcesRequest {
+        page_size: MAX_ROWS,
+        ..Default::default()
+    };
+    let resources = with_deadline(api.resources().list(request))
+        .await?
+        .resources;
     let since_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
     let since_time = time::from_seconds(since_s.saturating_sub(FAILED_WINDOW.as_secs()));
     let request = v1::ListSessionsRequest {
@@ -101,18 +114,34 @@ async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
     };
     let failed = with_deadline(api.sessions().list(request)).await?.sessions;
 
-    let group_states =
-        groups.groups.iter().map(|group| (qualified_group_name(group), Some(group.state().json_name())));
-    let idle_agents = agents.iter().map(|agent| (format!("{}/{}", agent.group, agent.name), None));
-    let idle_resources = resources.iter().map(|view| (format!("{}/{}", view.group, view.name), None));
+    let group_states = groups
+        .groups
+        .iter()
+        .map(|group| (qualified_group_name(group), Some(group.state().json_name())));
+    let idle_agents = agents
+        .iter()
+        .map(|agent| (format!("{}/{}", agent.group, agent.name), None));
+    let idle_resources = resources
+        .iter()
+        .map(|view| (format!("{}/{}", view.group, view.name), None));
     Ok(TopSnapshot {
         total_groups: groups.total_size,
         unhealthy_groups: groups.unhealthy_size,
         total: Activity::from_rates(traffic.rates.unwrap_or_default()),
-        unreachable_gateways: traffic.unreachable.iter().map(|peer| peer.gateway.clone()).collect(),
-        groups: build_rows(&traffic.edges, group_states.collect(), |edge| Some(edge.group.clone())),
+        unreachable_gateways: traffic
+            .unreachable
+            .iter()
+            .map(|peer| peer.gateway.clone())
+            .collect(),
+        groups: build_rows(&traffic.edges, group_states.collect(), |edge| {
+            Some(edge.group.clone())
+        }),
         agents: build_rows(&traffic.edges, idle_agents.collect(), |edge| {
-            let agent = if edge.agent_name.is_empty() { &edge.agent_id } else { &edge.agent_name };
+            let agent = if edge.agent_name.is_empty() {
+                &edge.agent_id
+            } else {
+                &edge.agent_name
+            };
             (!agent.is_empty()).then(|| format!("{}/{agent}", edge.group))
         }),
         resources: build_rows(&traffic.edges, idle_resources.collect(), |edge| {
@@ -129,15 +158,20 @@ fn build_rows(
     always_listed: Vec<(String, Option<String>)>,
     name_of: impl Fn(&v1::TrafficEdge) -> Option<String>,
 ) -> Vec<TopRow> {
-    let mut all: BTreeMap<String, (Option<String>, Vec<&v1::TrafficEdge>)> =
-        always_listed.into_iter().map(|(name, state)| (name, (state, Vec::new()))).collect();
+    let mut all: BTreeMap<String, (Option<String>, Vec<&v1::TrafficEdge>)> = always_listed
+        .into_iter()
+        .map(|(name, state)| (name, (state, Vec::new())))
+        .collect();
     for edge in edges {
         if let Some(name) = name_of(edge) {
             all.entry(name).or_default().1.push(edge);
         }
     }
-    let rows =
-        all.into_iter().map(|(name, (state, edges))| TopRow { name, state, activity: Activity::sum(&edges) });
+    let rows = all.into_iter().map(|(name, (state, edges))| TopRow {
+        name,
+        state,
+        activity: Activity::sum(&edges),
+    });
     keep_top_rows(rows.collect())
 }
 
@@ -145,7 +179,10 @@ fn build_rows(
 fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
     let healthy = v1::GroupState::Healthy.json_name();
     let rank = |entry: &TopRow| {
-        (entry.state.as_ref().is_some_and(|state| *state != healthy), entry.activity.open_sessions)
+        (
+            entry.state.as_ref().is_some_and(|state| *state != healthy),
+            entry.activity.open_sessions,
+        )
     };
     let rate = |entry: &TopRow| entry.activity.new_sessions_per_second;
     entries.sort_by(|a, b| rank(b).cmp(&rank(a)).then(rate(b).total_cmp(&rate(a))));
@@ -155,30 +192,55 @@ fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
 
 impl View for TopSnapshot {
     fn render(&self, page: &mut TextPage) {
-        page.field("groups", format_group_count(self.total_groups, self.unhealthy_groups));
+        page.field(
+            "groups",
+            format_group_count(self.total_groups, self.unhealthy_groups),
+        );
         let [open, opened, failed, _, throughput] = self.total.cells();
         page.field("open sessions", open);
-        page.field("last 10s", format_args!("{opened} new/s, {failed} failed/s, {throughput}"));
+        page.field(
+            "last 10s",
+            format_args!("{opened} new/s, {failed} failed/s, {throughput}"),
+        );
         for gateway in &self.unreachable_gateways {
-            page.field("warning", format_args!("sessions on unreachable gateway {gateway} are not included"));
+            page.field(
+                "warning",
+                format_args!("sessions on unreachable gateway {gateway} are not included"),
+            );
         }
         let tables: [(&[&str], _); 3] = [
             (&["GROUP", "STATE"], &self.groups),
             (&["AGENT"], &self.agents),
             (&["RESOURCE"], &self.resources),
         ];
-        for (headings, entries) in tables.into_iter().filter(|(_, entries)| !entries.is_empty()) {
+        for (headings, entries) in tables
+            .into_iter()
+            .filter(|(_, entries)| !entries.is_empty())
+        {
             let cells = |entry: &TopRow| {
-                let identity = [entry.name.clone(), label(entry.state.as_deref().unwrap_or_default())];
-                identity.into_iter().take(headings.len()).chain(entry.activity.cells()).collect::<Vec<_>>()
+                let identity = [
+                    entry.name.clone(),
+                    label(entry.state.as_deref().unwrap_or_default()),
+                ];
+                identity
+                    .into_iter()
+                    .take(headings.len())
+                    .chain(entry.activity.cells())
+                    .collect::<Vec<_>>()
             };
-            page.table(&[headings, &Activity::COLUMNS].concat(), entries.iter().map(cells));
+            page.table(
+                &[headings, &Activity::COLUMNS].concat(),
+                entries.iter().map(cells),
+            );
         }
         if self.failed.is_empty() {
             page.lines(["", "No failed sessions in the last hour."]);
         } else {
             page.lines(["", "Most recent failed sessions in the last hour:"]);
-            page.table(SessionView::COLUMNS, self.failed.iter().map(TableRow::cells));
+            page.table(
+                SessionView::COLUMNS,
+                self.failed.iter().map(TableRow::cells),
+            );
         }
     }
 }

@@ -104,42 +104,93 @@ pub(crate) enum DeliveryStateArg {
     Failed,
 }
 
-pub(crate) async fn run(command: ApiCommand<WebhooksCommand>, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    command: ApiCommand<WebhooksCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let mut webhooks = command.api.connect().await?.webhooks();
     match command.subcommand {
-        WebhooksCommand::Create { url, customer, event_types, description } => {
+        WebhooksCommand::Create {
+            url,
+            customer,
+            event_types,
+            description,
+        } => {
             let customer = customer.unwrap_or_default();
             let description = description.unwrap_or_default();
-            let request = v1::CreateWebhookRequest { url, customer, event_types, description };
+            let request = v1::CreateWebhookRequest {
+                url,
+                customer,
+                event_types,
+                description,
+            };
             print_secret(with_deadline(webhooks.create(request)).await?, format)
         }
         WebhooksCommand::List { customer } => {
-            let request =
-                v1::ListWebhooksRequest { customer: customer.unwrap_or_default(), ..Default::default() };
+            let request = v1::ListWebhooksRequest {
+                customer: customer.unwrap_or_default(),
+                ..Default::default()
+            };
             let response = with_deadline(webhooks.list(request)).await?;
-            format.show(&response.webhooks.into_iter().map(WebhookView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .webhooks
+                    .into_iter()
+                    .map(WebhookView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
-        WebhooksCommand::Update { webhook, url, event_types, description, pause, resume } => {
+        WebhooksCommand::Update {
+            webhook,
+            url,
+            event_types,
+            description,
+            pause,
+            resume,
+        } => {
             let message = format!("Updated webhook {webhook}.");
             let paused = (pause || resume).then_some(pause);
-            let request = v1::UpdateWebhookRequest { webhook, url, event_types, description, paused };
-            format.show_result(&WebhookView::from(with_deadline(webhooks.update(request)).await?), message)
+            let request = v1::UpdateWebhookRequest {
+                webhook,
+                url,
+                event_types,
+                description,
+                paused,
+            };
+            format.show_result(
+                &WebhookView::from(with_deadline(webhooks.update(request)).await?),
+                message,
+            )
         }
-        WebhooksCommand::Rotate { webhook, overlap, no_overlap } => {
-            let overlap = overlap.or(no_overlap.then_some(Duration::ZERO)).map(time::duration);
+        WebhooksCommand::Rotate {
+            webhook,
+            overlap,
+            no_overlap,
+        } => {
+            let overlap = overlap
+                .or(no_overlap.then_some(Duration::ZERO))
+                .map(time::duration);
             print_secret(
-                with_deadline(webhooks.rotate(v1::RotateWebhookRequest { webhook, overlap })).await?,
+                with_deadline(webhooks.rotate(v1::RotateWebhookRequest { webhook, overlap }))
+                    .await?,
                 format,
             )
         }
         WebhooksCommand::Test { webhook } => {
-            with_deadline(webhooks.test(v1::TestWebhookRequest { webhook: webhook.clone() })).await?;
+            with_deadline(webhooks.test(v1::TestWebhookRequest {
+                webhook: webhook.clone(),
+            }))
+            .await?;
             format.show_result(
                 &json!({ "tested": webhook }),
                 format_args!("Test event delivered to {webhook}."),
             )
         }
-        WebhooksCommand::Deliveries { webhook, state, page } => {
+        WebhooksCommand::Deliveries {
+            webhook,
+            state,
+            page,
+        } => {
             let state = match state {
                 None => v1::DeliveryState::Unspecified,
                 Some(DeliveryStateArg::Pending) => v1::DeliveryState::Pending,
@@ -149,29 +200,48 @@ pub(crate) async fn run(command: ApiCommand<WebhooksCommand>, format: OutputForm
             let state = state.into();
             let page_size = page.limit;
             let page_token = page.page_token;
-            let request = v1::ListDeliveriesRequest { webhook, state, page_size, page_token };
+            let request = v1::ListDeliveriesRequest {
+                webhook,
+                state,
+                page_size,
+                page_token,
+            };
             let response = with_deadline(webhooks.list_deliveries(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(&response.deliveries.into_iter().map(DeliveryView::from).collect::<RowList<_>>())
+            format.show(
+                &response
+                    .deliveries
+                    .into_iter()
+                    .map(DeliveryView::from)
+                    .collect::<RowList<_>>(),
+            )
         }
         WebhooksCommand::Retry { webhook, event } => {
             let message = format!("Queued {event} for delivery to {webhook}.");
             let delivery =
-                with_deadline(webhooks.retry_delivery(v1::RetryDeliveryRequest { webhook, event })).await?;
+                with_deadline(webhooks.retry_delivery(v1::RetryDeliveryRequest { webhook, event }))
+                    .await?;
             format.show_result(&DeliveryView::from(delivery), message)
         }
         WebhooksCommand::Delete { webhook } => {
-            with_deadline(webhooks.delete(v1::DeleteWebhookRequest { webhook: webhook.clone() })).await?;
-            format
-                .show_result(&DeleteOutput { deleted: &webhook }, format_args!("Deleted webhook {webhook}."))
+            with_deadline(webhooks.delete(v1::DeleteWebhookRequest {
+                webhook: webhook.clone(),
+            }))
+            .await?;
+            format.show_result(
+                &DeleteOutput { deleted: &webhook },
+                format_args!("Deleted webhook {webhook}."),
+            )
         }
     }
 }
 
 /// In table format only the secret goes to stdout, so that it can be redirected to a file.
 fn print_secret(response: v1::WebhookSecret, format: OutputFormat) -> anyhow::Result<()> {
-    let new =
-        WebhookSecretView { webhook: response.webhook.unwrap_or_default().into(), secret: response.secret };
+    let new = WebhookSecretView {
+        webhook: response.webhook.unwrap_or_default().into(),
+        secret: response.secret,
+    };
     if !format.is_table() {
         return format.show_result(&new, "");
     }

@@ -10,12 +10,20 @@ pub(super) fn render(resources: &[v1::ResourceView]) -> String {
     let mut hosts = BTreeMap::new();
     let mut skipped = Vec::new();
     for resource in resources {
-        let Some((host, port)) = resource.target.rsplit_once(':') else { continue };
+        let Some((host, port)) = resource.target.rsplit_once(':') else {
+            continue;
+        };
         // An IP address needs no entry.
-        if host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok() {
+        if host
+            .trim_matches(['[', ']'])
+            .parse::<std::net::IpAddr>()
+            .is_ok()
+        {
             continue;
         }
-        let Ok(address) = resource.listen.parse::<SocketAddr>() else { continue };
+        let Ok(address) = resource.listen.parse::<SocketAddr>() else {
+            continue;
+        };
         if address.port().to_string() != port {
             skipped.push(format!(
                 "# skipped {host}:{port}: the gateway listens on a different port ({address})"
@@ -30,7 +38,9 @@ pub(super) fn render(resources: &[v1::ResourceView]) -> String {
             ));
         }
     }
-    let hosts = hosts.into_iter().map(|(host, address)| format!("{address} {host}"));
+    let hosts = hosts
+        .into_iter()
+        .map(|(host, address)| format!("{address} {host}"));
     hosts.chain(skipped).collect::<Vec<_>>().join("\n")
 }
 

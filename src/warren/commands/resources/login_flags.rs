@@ -40,7 +40,9 @@ impl Args for LoginFlags {
 impl FromArgMatches for LoginFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let logins = LoginProtocol::ALL.into_iter().filter_map(|protocol| {
-            matches.get_one::<LoginConfig>(protocol.as_str()).map(|login| (protocol, LoginSpec::from(login)))
+            matches
+                .get_one::<LoginConfig>(protocol.as_str())
+                .map(|login| (protocol, LoginSpec::from(login)))
         });
         Ok(Self(logins.collect()))
     }

@@ -15,7 +15,11 @@ const MAX_SESSIONS_COUNTED: u32 = 1_000;
 
 /// Returns whether to proceed with deleting a resource. Prompts only if stdin is a terminal and the resource
 /// has open sessions.
-pub(super) async fn confirm_delete(api: &AdminClient, group: &str, resource: &str) -> anyhow::Result<bool> {
+pub(super) async fn confirm_delete(
+    api: &AdminClient,
+    group: &str,
+    resource: &str,
+) -> anyhow::Result<bool> {
     let request = v1::ListSessionsRequest {
         group: group.to_owned(),
         resource: resource.to_owned(),
@@ -23,14 +27,20 @@ pub(super) async fn confirm_delete(api: &AdminClient, group: &str, resource: &st
         ..Default::default()
     };
     let open_sessions = match stdin().is_terminal() {
-        true => with_deadline(api.sessions().list(request)).await?.sessions.len(),
+        true => with_deadline(api.sessions().list(request))
+            .await?
+            .sessions
+            .len(),
         false => 0,
     };
     let message = format_args!(
         "Open sessions: {open_sessions}. These sessions will continue, but new connections will be refused."
     );
     Ok(open_sessions == 0
-        || confirm(format_args!("{message}\nDelete resource {resource}? Type yes to confirm"), true)?)
+        || confirm(
+            format_args!("{message}\nDelete resource {resource}? Type yes to confirm"),
+            true,
+        )?)
 }
 
 /// Returns `explicit`, or else the only group that has a resource with this name.
@@ -42,9 +52,14 @@ pub(super) async fn resolve_group(
     if let Some(group) = explicit {
         return Ok(group);
     }
-    let found = with_deadline(api.resources().list(v1::ListResourcesRequest::default())).await?.resources;
-    let groups: Vec<_> =
-        found.into_iter().filter(|view| view.name == resource).map(|view| view.group).collect();
+    let found = with_deadline(api.resources().list(v1::ListResourcesRequest::default()))
+        .await?
+        .resources;
+    let groups: Vec<_> = found
+        .into_iter()
+        .filter(|view| view.name == resource)
+        .map(|view| view.group)
+        .collect();
     match <[String; 1]>::try_from(groups) {
         Ok([group]) => Ok(group),
         Err(groups) if groups.is_empty() => Err(CliError::not_found(format!(

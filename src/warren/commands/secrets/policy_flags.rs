@@ -7,7 +7,8 @@ use warren_core::{
     config::TokenUrl,
     net::destination::DestinationPattern,
     secret_policy::{
-        AccountLimits, MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost,
+        AccountLimits, MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind,
+        VirtualHost,
     },
 };
 use warren_net::text_file;
@@ -68,7 +69,11 @@ impl PolicyFlags {
             allow_weak_auth: self.allow_weak_auth,
             limits: AccountLimits {
                 users: self.users.clone(),
-                methods: self.methods.iter().map(|method| method.to_ascii_uppercase()).collect(),
+                methods: self
+                    .methods
+                    .iter()
+                    .map(|method| method.to_ascii_uppercase())
+                    .collect(),
                 paths: self.paths.clone(),
                 read_only: self.read_only,
             },
@@ -93,17 +98,28 @@ impl PolicyFlags {
     }
 
     fn uses_for(&self, value: ValueKind) -> Vec<SecretUse> {
-        if self.uses.is_empty() { value.default_uses(self.token_url.is_some()) } else { self.uses.clone() }
+        if self.uses.is_empty() {
+            value.default_uses(self.token_url.is_some())
+        } else {
+            self.uses.clone()
+        }
     }
 }
 
 fn validate_policy(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
-    policy.to_json().map_err(|error| CliError::usage(format!("invalid secret policy: {error}")))?;
+    policy
+        .to_json()
+        .map_err(|error| CliError::usage(format!("invalid secret policy: {error}")))?;
     Ok(policy)
 }
 
 fn read_server_ca(path: &Path) -> Result<String, CliError> {
-    let unusable = || CliError::usage(format!("failed to read CA certificates from `{}`", path.display()));
+    let unusable = || {
+        CliError::usage(format!(
+            "failed to read CA certificates from `{}`",
+            path.display()
+        ))
+    };
     let pem = text_file::read(path).map_err(|error| unusable().with_source(error))?;
     if ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates {
         return Err(unusable().with_source(PolicyError::ServerCa));

@@ -45,9 +45,15 @@ pub(super) fn read_key_from_flag(flag: Option<&str>) -> anyhow::Result<Option<Si
 /// secret is encrypted for that ID.
 pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, CliError> {
     let requested = group.parse::<GroupId>().ok();
-    let id = returned.parse::<GroupId>().ok().filter(|id| requested.is_none_or(|requested| requested == *id));
+    let id = returned
+        .parse::<GroupId>()
+        .ok()
+        .filter(|id| requested.is_none_or(|requested| requested == *id));
     id.ok_or_else(|| {
-        CliError::new(Exit::Refused, format!("the gateway returned a wrong ID for group {group}"))
+        CliError::new(
+            Exit::Refused,
+            format!("the gateway returned a wrong ID for group {group}"),
+        )
     })
 }
 
@@ -72,7 +78,9 @@ pub(super) fn confirm_reported_key(
             return Err(CliError::new(Exit::Refused, message).into());
         }
         PinStatus::Unconfirmed => {
-            print_stderr(format_args!("The gateway reports this site key for group {group}:"));
+            print_stderr(format_args!(
+                "The gateway reports this site key for group {group}:"
+            ));
             print_stderr(format_args!("  {fingerprint}"));
             print_stderr(
                 "Compare it with the fingerprint that `warren site-key show FILE` prints at the site.",
@@ -88,9 +96,15 @@ pub(super) fn confirm_reported_key(
 }
 
 /// Pins `key` for `group` if a different key was pinned before, so that the old key is no longer trusted.
-pub(super) fn replace_changed_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyhow::Result<()> {
+pub(super) fn replace_changed_pin(
+    group: &str,
+    id: GroupId,
+    key: &SitePublicKey,
+) -> anyhow::Result<()> {
     // Scripts may have no home directory. Pins that cannot be read cannot be trusted either.
-    let Ok(mut pins) = SiteKeyPins::load() else { return Ok(()) };
+    let Ok(mut pins) = SiteKeyPins::load() else {
+        return Ok(());
+    };
     let new_pin = new_pin(id, key);
     if pins.status(group, &new_pin) == PinStatus::Changed {
         pins.insert(group, new_pin);
@@ -100,22 +114,30 @@ pub(super) fn replace_changed_pin(group: &str, id: GroupId, key: &SitePublicKey)
 }
 
 fn new_pin(id: GroupId, key: &SitePublicKey) -> SiteKeyPin {
-    SiteKeyPin { group_id: id.to_string(), public_key: key.to_string() }
+    SiteKeyPin {
+        group_id: id.to_string(),
+        public_key: key.to_string(),
+    }
 }
 
 /// Returns the key that all connected agents report.
 fn unanimous_site_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePublicKey> {
     let Some(first) = reported.first() else {
-        let message = "failed to get the site key: no agent in the group is connected to this gateway";
+        let message =
+            "failed to get the site key: no agent in the group is connected to this gateway";
         return Err(CliError::unreachable(message).into());
     };
-    if reported.iter().any(|agent| agent.public_key != first.public_key) {
+    if reported
+        .iter()
+        .any(|agent| agent.public_key != first.public_key)
+    {
         let describe = |agent: &v1::AgentSiteKey| match agent.public_key.parse::<SitePublicKey>() {
             Ok(key) => format!("{} {}", agent.agent_name, key.fingerprint()),
             Err(_) => format!("{} none", agent.agent_name),
         };
         let keys = reported.iter().map(describe).collect::<Vec<_>>().join(", ");
-        let message = format!("the agents have different site keys ({keys}); choose one with --site-key");
+        let message =
+            format!("the agents have different site keys ({keys}); choose one with --site-key");
         return Err(CliError::new(Exit::Refused, message).into());
     }
     if first.public_key.is_empty() {
@@ -133,7 +155,9 @@ mod tests {
     #[test]
     fn gateway_cannot_substitute_a_typed_group_id() {
         let [typed, other] = [1, 2].map(|number| GroupId::from_random(number).to_string());
-        assert!(verify_group_id(&typed, &typed).is_ok() && verify_group_id("site-1", &other).is_ok());
+        assert!(
+            verify_group_id(&typed, &typed).is_ok() && verify_group_id("site-1", &other).is_ok()
+        );
         assert!(verify_group_id(&typed, &other).is_err());
         assert!(verify_group_id("site-1", &format!("{other}/x")).is_err());
     }

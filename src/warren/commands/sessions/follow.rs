@@ -27,13 +27,19 @@ pub(super) async fn run(
     let mut printed: BTreeMap<String, String> = BTreeMap::new();
     let started = Timestamp::now();
     if format.is_table() {
-        print(&format_row(SessionView::COLUMNS.iter().map(ToString::to_string)))?;
+        print(&format_row(
+            SessionView::COLUMNS.iter().map(ToString::to_string),
+        ))?;
     }
     loop {
         // Fetch open sessions separately, so that closed ones cannot push them past the limit.
-        let open = v1::ListSessionsRequest { include_closed: false, ..request.clone() };
+        let open = v1::ListSessionsRequest {
+            include_closed: false,
+            ..request.clone()
+        };
         let open = paginate::list_all(&mut sessions, open).await?;
-        let since = time::to_millis(request.since_time).max(unix_millis(started - CLOCK_SKEW_ALLOWANCE));
+        let since =
+            time::to_millis(request.since_time).max(unix_millis(started - CLOCK_SKEW_ALLOWANCE));
         let all = v1::ListSessionsRequest {
             include_closed: true,
             since_time: time::from_millis(since),
@@ -87,7 +93,9 @@ mod tests {
     fn long_outcome_does_not_shift_next_column() {
         let header = format_row(SessionView::COLUMNS.iter().map(ToString::to_string));
         let row = format_row(
-            SessionView::COLUMNS.iter().map(|heading| heading.replace("OUTCOME", "caller_disconnected")),
+            SessionView::COLUMNS
+                .iter()
+                .map(|heading| heading.replace("OUTCOME", "caller_disconnected")),
         );
         assert_eq!(row.find("ATTEMPTS"), header.find("ATTEMPTS"));
     }

@@ -14,16 +14,31 @@ pub(crate) async fn list_all(
 ) -> anyhow::Result<ListSessionsResponse> {
     let limit = request.page_size as usize;
     let mut all = with_deadline(sessions.list(request.clone())).await?;
-    let mut seen: BTreeSet<_> = all.sessions.iter().map(|session| session.id.clone()).collect();
+    let mut seen: BTreeSet<_> = all
+        .sessions
+        .iter()
+        .map(|session| session.id.clone())
+        .collect();
     while all.sessions.len() < limit && !all.next_page_token.is_empty() {
-        let next = ListSessionsRequest { page_token: all.next_page_token.clone(), ..request.clone() };
+        let next = ListSessionsRequest {
+            page_token: all.next_page_token.clone(),
+            ..request.clone()
+        };
         let page = with_deadline(sessions.list(next)).await?;
-        all.sessions.extend(page.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
-        all.unreachable.retain(|gateway| !page.unreachable.contains(gateway));
+        all.sessions.extend(
+            page.sessions
+                .into_iter()
+                .filter(|session| seen.insert(session.id.clone())),
+        );
+        all.unreachable
+            .retain(|gateway| !page.unreachable.contains(gateway));
         all.unreachable.extend(page.unreachable);
         // Stop if the page token does not advance.
-        all.next_page_token =
-            if page.next_page_token == all.next_page_token { String::new() } else { page.next_page_token };
+        all.next_page_token = if page.next_page_token == all.next_page_token {
+            String::new()
+        } else {
+            page.next_page_token
+        };
     }
     all.sessions.truncate(limit);
     Ok(all)

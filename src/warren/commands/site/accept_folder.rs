@@ -14,7 +14,12 @@ struct AcceptResult<'a> {
 }
 
 pub(super) fn accept(folder: &Name, dir: &Path, format: OutputFormat) -> anyhow::Result<()> {
-    let failed = || format!("failed to access `{}`; run this as root or as the agent's user", dir.display());
+    let failed = || {
+        format!(
+            "failed to access `{}`; run this as root or as the agent's user",
+            dir.display()
+        )
+    };
     if !warren_agent::forget_folder(dir, folder).with_context(failed)? {
         let message = format!(
             "`{}` has no record of folder `{folder}`, so there is nothing to accept; check the name and --data-dir",

@@ -80,20 +80,27 @@ pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<
         }
     }
     if files.is_empty() {
-        return Err(
-            CliError::not_found(format!("`{}` has no audit log; check --data-dir", dir.display())).into()
-        );
+        return Err(CliError::not_found(format!(
+            "`{}` has no audit log; check --data-dir",
+            dir.display()
+        ))
+        .into());
     }
     loop {
         // An error has no time, so it comes first.
-        let next_times = files
-            .iter_mut()
-            .enumerate()
-            .filter_map(|(index, file)| Some((file.peek()?.as_ref().ok().map(|entry| entry.time), index)));
-        let Some(entry) = next_times.min().and_then(|(_, index)| files[index].next()) else { return Ok(()) };
+        let next_times = files.iter_mut().enumerate().filter_map(|(index, file)| {
+            Some((file.peek()?.as_ref().ok().map(|entry| entry.time), index))
+        });
+        let Some(entry) = next_times.min().and_then(|(_, index)| files[index].next()) else {
+            return Ok(());
+        };
         let entry = entry.context("failed to read the audit log")?;
         if args.matches(&entry) {
-            output::print(&if format.is_table() { entry.to_text() } else { entry.line })?;
+            output::print(&if format.is_table() {
+                entry.to_text()
+            } else {
+                entry.line
+            })?;
         }
     }
 }
@@ -103,13 +110,18 @@ fn parse_event(prefix: &str) -> Result<String, String> {
     if EVENTS.iter().any(|event| event.starts_with(prefix)) {
         return Ok(prefix.to_owned());
     }
-    Err(format!("expected the start of one of: {}", EVENTS.join(", ")))
+    Err(format!(
+        "expected the start of one of: {}",
+        EVENTS.join(", ")
+    ))
 }
 
 /// Opens all copies at once, so that a rotation during the search hides nothing. Returns the oldest first.
 fn open_copies(file: AuditFile, dir: &Path) -> io::Result<Vec<File>> {
     let opened = file.paths(dir).into_iter().map(File::open);
-    opened.filter(|result| !matches!(result, Err(error) if error.kind() == io::ErrorKind::NotFound)).collect()
+    opened
+        .filter(|result| !matches!(result, Err(error) if error.kind() == io::ErrorKind::NotFound))
+        .collect()
 }
 
 fn read_entries(file: File) -> impl Iterator<Item = io::Result<LogEntry>> {
@@ -120,7 +132,9 @@ fn read_entries(file: File) -> impl Iterator<Item = io::Result<LogEntry>> {
         }
         entry
     };
-    BufReader::new(file).split(b'\n').filter_map(move |line| line.map(parse_or_warn).transpose())
+    BufReader::new(file)
+        .split(b'\n')
+        .filter_map(move |line| line.map(parse_or_warn).transpose())
 }
 
 impl SearchArgs {
@@ -133,10 +147,19 @@ impl SearchArgs {
             .and_then(|claims| claims["caller"].as_str())
             .unwrap_or_default();
         let is_caller = |name: &String| caller == name || caller.rsplit('/').next() == Some(name);
-        let has_content = self.event.as_ref().is_none_or(|prefix| event.starts_with(prefix))
-            && self.resource.as_ref().is_none_or(|name| entry.text("resource") == name)
+        let has_content = self
+            .event
+            .as_ref()
+            .is_none_or(|prefix| event.starts_with(prefix))
+            && self
+                .resource
+                .as_ref()
+                .is_none_or(|name| entry.text("resource") == name)
             && self.caller.as_ref().is_none_or(is_caller)
-            && self.search.as_ref().is_none_or(|text| entry.line.contains(text));
+            && self
+                .search
+                .as_ref()
+                .is_none_or(|text| entry.line.contains(text));
         let start = entry.text("first").parse().unwrap_or(entry.time);
         self.since.is_none_or(|since| entry.time >= since)
             && self.until.is_none_or(|until| start < until)
@@ -148,11 +171,18 @@ impl LogEntry {
     fn parse(line: Vec<u8>) -> Option<Self> {
         let line = String::from_utf8(line).ok()?;
         let fields: Map<String, Value> = serde_json::from_str(&line).ok()?;
-        Some(Self { time: fields.get("time")?.as_str()?.parse().ok()?, line, fields })
+        Some(Self {
+            time: fields.get("time")?.as_str()?.parse().ok()?,
+            line,
+            fields,
+        })
     }
 
     fn text(&self, key: &str) -> &str {
-        self.fields.get(key).and_then(Value::as_str).unwrap_or_default()
+        self.fields
+            .get(key)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
     }
 
     /// Values stay in JSON syntax, so that no gateway's claim can pass for another field or line.
@@ -161,7 +191,14 @@ impl LogEntry {
             .fields
             .iter()
             .filter(|(key, value)| !["time", "event"].contains(&key.as_str()) && *value != "");
-        let details: Vec<_> = details.map(|(key, value)| format!("{key}={value}")).collect();
-        format!("{:.3}  {}  {}", self.time, self.text("event"), details.join(" "))
+        let details: Vec<_> = details
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        format!(
+            "{:.3}  {}  {}",
+            self.time,
+            self.text("event"),
+            details.join(" ")
+        )
     }
 }

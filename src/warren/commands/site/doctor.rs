@@ -64,9 +64,15 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
             print_error = output::print(&page.finish()).err();
         }
     };
-    let config = args.config.as_deref().or_else(|| default_config_path(&args.site));
+    let config = args
+        .config
+        .as_deref()
+        .or_else(|| default_config_path(&args.site));
     let is_installed = config == Some(Path::new(INSTALLED_CONFIG));
-    let options = DoctorOptions { total_timeout: args.timeout, test_throughput: args.throughput };
+    let options = DoctorOptions {
+        total_timeout: args.timeout,
+        test_throughput: args.throughput,
+    };
     let mut report = match AgentConfig::load(config, overrides_from_site_and_env(&args.site)) {
         Ok(config) => run_doctor(&config, options, &mut print_check).await,
         Err(error) => {
@@ -76,7 +82,9 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
         }
     };
     if is_installed && let Some(state) = stopped_unit_state().await {
-        let check = report.add_stopped_service_failure(AGENT_UNIT, &state).clone();
+        let check = report
+            .add_stopped_service_failure(AGENT_UNIT, &state)
+            .clone();
         print_check(&check);
     }
     if !format.is_table() {
@@ -90,7 +98,10 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
 
 /// Returns systemd's state for the installed agent if it is `inactive` or `failed`.
 async fn stopped_unit_state() -> Option<String> {
-    let command = Command::new("systemctl").args(["is-active", AGENT_UNIT]).kill_on_drop(true).output();
+    let command = Command::new("systemctl")
+        .args(["is-active", AGENT_UNIT])
+        .kill_on_drop(true)
+        .output();
     let output = timeout(SYSTEMCTL_TIMEOUT, command).await.ok()?.ok()?;
     let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     matches!(&*state, "inactive" | "failed").then_some(state)
@@ -116,7 +127,11 @@ fn report_to_result(report: &DoctorReport) -> anyhow::Result<()> {
     };
     let failed: Vec<_> = report.failures().map(check_title).collect();
     let checks = if failed.len() == 1 { "check" } else { "checks" };
-    Err(CliError::new(exit, format!("{} {checks} failed: {}", failed.len(), failed.join(", "))).into())
+    Err(CliError::new(
+        exit,
+        format!("{} {checks} failed: {}", failed.len(), failed.join(", ")),
+    )
+    .into())
 }
 
 impl View for DoctorReport {
@@ -146,22 +161,35 @@ impl CheckLayout {
             self.section_heading = Some(section_heading);
         }
         let mut text = match &check.subject {
-            Some(subject) if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) => {
+            Some(subject)
+                if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) =>
+            {
                 format!("{subject}: {}", check.message)
             }
             _ => check.message.clone(),
         };
         // The message of the disk latency check already contains its duration.
-        if let Some(duration) = check.duration.filter(|_| check.name != CheckKind::DiskLatency) {
+        if let Some(duration) = check
+            .duration
+            .filter(|_| check.name != CheckKind::DiskLatency)
+        {
             text.push_str(&format!(" ({:.1} ms)", duration.as_secs_f64() * 1_000.0));
         }
-        if let Some(hint) = check.hint.as_ref().filter(|_| check.status != CheckStatus::Ok) {
+        if let Some(hint) = check
+            .hint
+            .as_ref()
+            .filter(|_| check.status != CheckStatus::Ok)
+        {
             text.push_str(&format!("\nhint: {hint}"));
         }
         let mut labels = (check.status.into_str(), check.name.into_str());
         for line in text.lines() {
             let (status, name) = std::mem::take(&mut labels);
-            lines.push(format!("  {status:0$}  {name:1$}  {line}", Self::STATUS_WIDTH, Self::NAME_WIDTH));
+            lines.push(format!(
+                "  {status:0$}  {name:1$}  {line}",
+                Self::STATUS_WIDTH,
+                Self::NAME_WIDTH
+            ));
         }
         lines
     }
@@ -179,7 +207,11 @@ fn section_heading(check: &CheckResult) -> String {
             "Secrets, folders and commands".to_owned()
         }
         (
-            CheckKind::Egress | CheckKind::Agent | CheckKind::Tunnel | CheckKind::Peers | CheckKind::Target,
+            CheckKind::Egress
+            | CheckKind::Agent
+            | CheckKind::Tunnel
+            | CheckKind::Peers
+            | CheckKind::Target,
             _,
         ) => "Agent and targets".to_owned(),
         _ => "Host".to_owned(),
@@ -204,7 +236,12 @@ const fn is_gateway_check(name: CheckKind) -> bool {
 
 /// Returns the last line of a report in which no check failed.
 fn success_summary(report: &DoctorReport) -> String {
-    match report.checks.iter().filter(|check| check.status == CheckStatus::Warn).count() {
+    match report
+        .checks
+        .iter()
+        .filter(|check| check.status == CheckStatus::Warn)
+        .count()
+    {
         0 => "No problems found.".to_owned(),
         1 => "No checks failed, but there is 1 warning.".to_owned(),
         warnings => format!("No checks failed, but there are {warnings} warnings."),
@@ -226,11 +263,17 @@ mod tests {
 
     /// A failed report, since only the agent crate can create checks.
     fn report() -> DoctorReport {
-        let overrides = ConfigOverrides::default().with(serde_json::json!({"gateways": ["http://x"]}));
+        let overrides =
+            ConfigOverrides::default().with(serde_json::json!({"gateways": ["http://x"]}));
         invalid_config_report(&AgentConfig::load(None, overrides).unwrap_err())
     }
 
-    fn check(name: CheckKind, subject: Option<&str>, status: CheckStatus, message: &str) -> CheckResult {
+    fn check(
+        name: CheckKind,
+        subject: Option<&str>,
+        status: CheckStatus,
+        message: &str,
+    ) -> CheckResult {
         let mut check = report().checks.remove(0);
         check.name = name;
         check.subject = subject.map(str::to_owned);
@@ -244,12 +287,30 @@ mod tests {
     fn checks_are_aligned_under_section_headings() {
         let checks = [
             check(CheckKind::Config, None, CheckStatus::Ok, "first\nsecond"),
-            check(CheckKind::Proxy, Some("https://gw:443"), CheckStatus::Ok, "none configured"),
-            check(CheckKind::Dns, Some("https://gw:443"), CheckStatus::Failed, "gw has no addresses"),
-            check(CheckKind::Target, Some("db"), CheckStatus::Ok, "health checks are passing"),
+            check(
+                CheckKind::Proxy,
+                Some("https://gw:443"),
+                CheckStatus::Ok,
+                "none configured",
+            ),
+            check(
+                CheckKind::Dns,
+                Some("https://gw:443"),
+                CheckStatus::Failed,
+                "gw has no addresses",
+            ),
+            check(
+                CheckKind::Target,
+                Some("db"),
+                CheckStatus::Ok,
+                "health checks are passing",
+            ),
         ];
         let mut layout = CheckLayout::default();
-        let lines: Vec<_> = checks.iter().flat_map(|check| layout.lines(check)).collect();
+        let lines: Vec<_> = checks
+            .iter()
+            .flat_map(|check| layout.lines(check))
+            .collect();
         let expected = [
             "Host",
             "  ok       config         first",
@@ -275,6 +336,9 @@ mod tests {
             })
         };
         assert_eq!(with_warnings(0), "No problems found.");
-        assert_eq!(with_warnings(2), "No checks failed, but there are 2 warnings.");
+        assert_eq!(
+            with_warnings(2),
+            "No checks failed, but there are 2 warnings."
+        );
     }
 }

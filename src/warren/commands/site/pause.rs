@@ -20,11 +20,22 @@ struct PauseResult {
     unconfirmed_agents: Vec<String>,
 }
 
-pub(super) async fn request(request: PauseRequest, dir: &Path, format: OutputFormat) -> anyhow::Result<()> {
-    let failed = || format!("failed to access `{}`; run this as root or as the agent's user", dir.display());
+pub(super) async fn request(
+    request: PauseRequest,
+    dir: &Path,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let failed = || {
+        format!(
+            "failed to access `{}`; run this as root or as the agent's user",
+            dir.display()
+        )
+    };
     if !dir.join("agent.json").try_exists().with_context(failed)? {
-        let message =
-            format!("`{}` is not the data directory of an enrolled agent; check --data-dir", dir.display());
+        let message = format!(
+            "`{}` is not the data directory of an enrolled agent; check --data-dir",
+            dir.display()
+        );
         return Err(CliError::not_found(message).into());
     }
     request.submit(dir).with_context(failed)?;
@@ -56,5 +67,11 @@ pub(super) async fn request(request: PauseRequest, dir: &Path, format: OutputFor
             "{status} this agent, but these have not followed: {others}. Run this command on their hosts too."
         ),
     };
-    format.show_result(&PauseResult { paused, unconfirmed_agents: state.unconfirmed }, message)
+    format.show_result(
+        &PauseResult {
+            paused,
+            unconfirmed_agents: state.unconfirmed,
+        },
+        message,
+    )
 }

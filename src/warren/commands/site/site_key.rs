@@ -22,7 +22,9 @@ pub(crate) struct SiteKeyArgs {
 #[derive(Debug, Subcommand)]
 enum SiteKeyCommand {
     /// Generate and print a site key, which you then copy to every agent at the site
-    #[command(after_help = "Example:\n  (umask 077; set -o noclobber; warren site-key new > site.key)")]
+    #[command(
+        after_help = "Example:\n  (umask 077; set -o noclobber; warren site-key new > site.key)"
+    )]
     New,
     /// Show a site key's public key and fingerprint
     Show {
@@ -51,7 +53,14 @@ pub(crate) fn run(args: &SiteKeyArgs, format: OutputFormat) -> anyhow::Result<()
     let public = key.public().to_string();
     let fingerprint = key.public().fingerprint();
     if !format.is_table() {
-        return format.show_result(&SiteKeyOutput { key: text, public_key: public, fingerprint }, "");
+        return format.show_result(
+            &SiteKeyOutput {
+                key: text,
+                public_key: public,
+                fingerprint,
+            },
+            "",
+        );
     }
     print_stderr(format_args!("Fingerprint: {fingerprint}"));
     // Print only the key on stdout, for use in a redirection or another command.
@@ -60,10 +69,18 @@ pub(crate) fn run(args: &SiteKeyArgs, format: OutputFormat) -> anyhow::Result<()
 
 pub(crate) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, CliError> {
     // Errors quote the path, so catch a key that was pasted instead of a path.
-    if path.to_str().is_some_and(|text| text.starts_with(SiteKey::PREFIX)) && !path.exists() {
-        return Err(CliError::usage("expected the path of a site key file, but got the private key itself"));
+    if path
+        .to_str()
+        .is_some_and(|text| text.starts_with(SiteKey::PREFIX))
+        && !path.exists()
+    {
+        return Err(CliError::usage(
+            "expected the path of a site key file, but got the private key itself",
+        ));
     }
-    text_file::read(path).map(Zeroizing::new).map_err(|error| key_file_error(path).with_source(error))
+    text_file::read(path)
+        .map(Zeroizing::new)
+        .map_err(|error| key_file_error(path).with_source(error))
 }
 
 /// Parses the `text` of the key file at `path`.

@@ -22,5 +22,9 @@ pub(super) fn was_killed(status: ExitStatus) -> bool {
 /// Returns the path of the running binary, or `/proc/self/exe` if the file has been replaced since startup.
 pub(super) fn current_binary() -> anyhow::Result<PathBuf> {
     let program = std::env::current_exe().context("failed to locate the warren binary")?;
-    Ok(if program.exists() { program } else { PathBuf::from("/proc/self/exe") })
+    Ok(if program.exists() {
+        program
+    } else {
+        PathBuf::from("/proc/self/exe")
+    })
 }

@@ -7,9 +7,9 @@ use tokio::time::{Instant, sleep};
 use windows_service::{
     Error,
     service::{
-        Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceErrorControl, ServiceExitCode,
-        ServiceFailureActions, ServiceFailureResetPeriod, ServiceInfo, ServiceStartType, ServiceState,
-        ServiceStatus, ServiceType,
+        Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceErrorControl,
+        ServiceExitCode, ServiceFailureActions, ServiceFailureResetPeriod, ServiceInfo,
+        ServiceStartType, ServiceState, ServiceStatus, ServiceType,
     },
     service_manager::{ServiceManager, ServiceManagerAccess},
 };
@@ -48,24 +48,33 @@ pub(super) fn register(paths: &InstallPaths) -> anyhow::Result<()> {
         }
         None => {
             let access = ServiceAccess::CHANGE_CONFIG | ServiceAccess::START;
-            manager()?.create_service(&info, access).map_err(explain_error)?
+            manager()?
+                .create_service(&info, access)
+                .map_err(explain_error)?
         }
     };
     service.set_description("Connects private services at this site to a Warren gateway")?;
-    let restart = ServiceAction { action_type: ServiceActionType::Restart, delay: RESTART_DELAY };
+    let restart = ServiceAction {
+        action_type: ServiceActionType::Restart,
+        delay: RESTART_DELAY,
+    };
     let actions = ServiceFailureActions {
         reset_period: ServiceFailureResetPeriod::After(Duration::from_secs(60)),
         reboot_msg: None,
         command: None,
         actions: Some(vec![restart]),
     };
-    service.update_failure_actions(actions).context("failed to configure automatic restart for the service")
+    service
+        .update_failure_actions(actions)
+        .context("failed to configure automatic restart for the service")
 }
 
 /// Stops the service and waits until it has drained and exited. Does nothing if it is not installed or not
 /// running.
 pub(super) async fn stop(paths: &InstallPaths) -> anyhow::Result<()> {
-    let Some(service) = open_service(paths)? else { return Ok(()) };
+    let Some(service) = open_service(paths)? else {
+        return Ok(());
+    };
     match service.stop() {
         Ok(_) => {}
         Err(error) if os_error_code(&error) == Some(ERROR_SERVICE_NOT_ACTIVE) => return Ok(()),
@@ -89,7 +98,9 @@ pub(super) fn start(paths: &InstallPaths) -> anyhow::Result<()> {
 }
 
 pub(super) fn status(paths: &InstallPaths) -> anyhow::Result<ServiceStatus> {
-    Ok(open_service(paths)?.context("the service is not installed")?.query_status()?)
+    Ok(open_service(paths)?
+        .context("the service is not installed")?
+        .query_status()?)
 }
 
 /// Returns the exit code of an agent that has stopped and will not be restarted.
@@ -114,7 +125,9 @@ fn info(paths: &InstallPaths) -> ServiceInfo {
         ("--log-file", paths.log()),
         ("--service", paths.service().into()),
     ];
-    let launch = arguments.into_iter().flat_map(|(flag, value)| [flag.into(), value.into_os_string()]);
+    let launch = arguments
+        .into_iter()
+        .flat_map(|(flag, value)| [flag.into(), value.into_os_string()]);
     ServiceInfo {
         name: paths.service().into(),
         display_name: format!("Warren {}", paths.service()).into(),
@@ -122,7 +135,9 @@ fn info(paths: &InstallPaths) -> ServiceInfo {
         start_type: ServiceStartType::AutoStart,
         error_control: ServiceErrorControl::Normal,
         executable_path: BINARY_PATH.into(),
-        launch_arguments: std::iter::once(OsString::from("agent")).chain(launch).collect(),
+        launch_arguments: std::iter::once(OsString::from("agent"))
+            .chain(launch)
+            .collect(),
         dependencies: Vec::new(),
         account_name: Some(paths.account().into()),
         account_password: None,

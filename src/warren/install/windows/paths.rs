@@ -22,7 +22,9 @@ pub(super) struct InstallPaths {
 impl InstallPaths {
     /// Returns `agent` or `agent-NAME`.
     fn label(&self) -> String {
-        self.instance.as_ref().map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
+        self.instance
+            .as_ref()
+            .map_or_else(|| "agent".to_owned(), |name| format!("agent-{name}"))
     }
 
     pub(super) fn service(&self) -> String {
@@ -66,7 +68,15 @@ impl InstallPaths {
     /// Returns the installation's files outside the data directory.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let backup = self.file_with_extension("log.1");
-        [self.config(), self.token(), self.site_key(), self.ca(), self.log(), backup].into_iter()
+        [
+            self.config(),
+            self.token(),
+            self.site_key(),
+            self.ca(),
+            self.log(),
+            backup,
+        ]
+        .into_iter()
     }
 
     fn file_with_extension(&self, extension: &str) -> PathBuf {

@@ -71,7 +71,10 @@ impl WindowsStep {
             Self::CreateDir(path) => format!("create {}", path.display()),
             Self::RestrictAccess(path) => {
                 let account = paths.account();
-                format!("restrict {} to {account}, SYSTEM and Administrators", path.display())
+                format!(
+                    "restrict {} to {account}, SYSTEM and Administrators",
+                    path.display()
+                )
             }
             Self::Copy { from, to } => format!("copy {} to {}", from.display(), to.display()),
             Self::Write(path, _) => format!("write {}", path.display()),
@@ -95,7 +98,10 @@ pub(super) struct WindowsStepExecutor<'a> {
 
 impl WindowsStepExecutor<'_> {
     /// Applies each step in order. Returns the agent's ready file if a step waits for it.
-    pub(super) async fn apply(&self, steps: &[WindowsStep]) -> anyhow::Result<Option<WindowsReadyFile>> {
+    pub(super) async fn apply(
+        &self,
+        steps: &[WindowsStep],
+    ) -> anyhow::Result<Option<WindowsReadyFile>> {
         let mut ready = None;
         for (index, step) in steps.iter().enumerate() {
             let line = step.describe(self.paths);
@@ -122,9 +128,9 @@ impl WindowsStepExecutor<'_> {
                 fs::copy(from, to)?;
                 Ok(())
             }
-            WindowsStep::Write(path, content) => {
-                Ok(warren_identity::owner_only_file::write_private(path, content)?)
-            }
+            WindowsStep::Write(path, content) => Ok(
+                warren_identity::owner_only_file::write_private(path, content)?,
+            ),
             WindowsStep::Register => manager::register(paths),
             WindowsStep::Start => {
                 ignore_not_found(fs::remove_file(paths.ready_file()))?;
@@ -141,11 +147,23 @@ impl WindowsStepExecutor<'_> {
     async fn restrict_access(&self, dir: &Path) -> anyhow::Result<()> {
         let service = format!("{}:(OI)(CI)M", self.paths.account());
         let mut command = Command::new(ICACLS);
-        command.arg(dir).args(["/inheritance:r", "/grant:r"]).args(ADMIN_GRANTS).arg(service).args(["/Q"]);
+        command
+            .arg(dir)
+            .args(["/inheritance:r", "/grant:r"])
+            .args(ADMIN_GRANTS)
+            .arg(service)
+            .args(["/Q"]);
         let result = timeout(COMMAND_TIMEOUT, command.kill_on_drop(true).output()).await;
-        let result = result.context("icacls timed out")?.context("failed to run icacls")?;
+        let result = result
+            .context("icacls timed out")?
+            .context("failed to run icacls")?;
         let message = String::from_utf8_lossy(&result.stdout);
-        anyhow::ensure!(result.status.success(), "icacls failed ({}): {}", result.status, message.trim());
+        anyhow::ensure!(
+            result.status.success(),
+            "icacls failed ({}): {}",
+            result.status,
+            message.trim()
+        );
         Ok(())
     }
 
@@ -155,12 +173,16 @@ impl WindowsStepExecutor<'_> {
         let deadline = Instant::now() + self.wait;
         loop {
             match fs::read(self.paths.ready_file()) {
-                Ok(text) => return serde_json::from_slice(&text).context("failed to parse the ready file"),
+                Ok(text) => {
+                    return serde_json::from_slice(&text).context("failed to parse the ready file");
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error).context("failed to read the ready file"),
             }
             if let Some(exit) = manager::permanent_exit_code(&manager::status(self.paths)?) {
-                return Err(CliError::new(exit, self.append_log_tail(format!("{service} exited"))).into());
+                return Err(
+                    CliError::new(exit, self.append_log_tail(format!("{service} exited"))).into(),
+                );
             }
             if Instant::now() > deadline {
                 let message = format!(
@@ -178,8 +200,9 @@ impl WindowsStepExecutor<'_> {
         if fs::read_to_string(marker).is_ok_and(|text| text.trim() == id) {
             return Ok(());
         }
-        let message =
-            self.append_log_tail("the agent could not leave its group and is being restarted".to_owned());
+        let message = self.append_log_tail(
+            "the agent could not leave its group and is being restarted".to_owned(),
+        );
         manager::start(self.paths)?;
         Err(CliError::new(Exit::Refused, message).into())
     }
@@ -188,7 +211,11 @@ impl WindowsStepExecutor<'_> {
         let log = self.paths.log();
         let text = fs::read_to_string(&log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().rev().take(LOG_LINES).collect();
-        let lines: String = lines.iter().rev().map(|line| format!("\n  {line}")).collect();
+        let lines: String = lines
+            .iter()
+            .rev()
+            .map(|line| format!("\n  {line}"))
+            .collect();
         format!("{message}; last lines of {}:{lines}", log.display())
     }
 }

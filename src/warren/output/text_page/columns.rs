@@ -51,11 +51,25 @@ const MINOR: &[&str] = &[
     "SOURCE",
 ];
 /// Columns of unbounded length. They are wrapped before any column is dropped to make room for them.
-const FREE_TEXT: &[&str] =
-    &["ALLOWED RESOURCES", "CHANGE", "DETAIL", "GROUPS", "LAST ERROR", "OUTCOME", "PROBLEM", "REASON"];
+const FREE_TEXT: &[&str] = &[
+    "ALLOWED RESOURCES",
+    "CHANGE",
+    "DETAIL",
+    "GROUPS",
+    "LAST ERROR",
+    "OUTCOME",
+    "PROBLEM",
+    "REASON",
+];
 
 /// Columns that are omitted if no row has a value for them.
-const OPTIONAL: &[&str] = &["DISPLAY NAME", "EXTERNAL ID", "GATEWAY URLS", "LABELS", "ROUTING LABELS"];
+const OPTIONAL: &[&str] = &[
+    "DISPLAY NAME",
+    "EXTERNAL ID",
+    "GATEWAY URLS",
+    "LABELS",
+    "ROUTING LABELS",
+];
 
 /// Removes the optional columns that are empty in every row.
 pub(super) fn without_unused<'a>(
@@ -92,24 +106,50 @@ pub(super) fn fit_to_width(
 ) -> Vec<FittedColumn> {
     let mut kept: Vec<usize> = (0..headings.len()).collect();
     let Some(width) = width else {
-        return kept.into_iter().map(|index| FittedColumn { index, wrap: None }).collect();
+        return kept
+            .into_iter()
+            .map(|index| FittedColumn { index, wrap: None })
+            .collect();
     };
     let full_width = |index: usize| {
-        let lines = rows.iter().filter_map(|row| row.get(index)).flat_map(|cell| cell.lines());
-        lines.chain([headings[index]]).map(|line| line.chars().count()).max().unwrap_or_default()
+        let lines = rows
+            .iter()
+            .filter_map(|row| row.get(index))
+            .flat_map(|cell| cell.lines());
+        lines
+            .chain([headings[index]])
+            .map(|line| line.chars().count())
+            .max()
+            .unwrap_or_default()
     };
     let full: Vec<_> = kept.iter().map(|index| full_width(*index)).collect();
     let is_in = |list: &[&str], index: usize| list.contains(&headings[index]);
-    let narrowest =
-        |index: usize| if is_in(FREE_TEXT, index) { full[index].min(MIN_WRAP_WIDTH) } else { full[index] };
-    let total =
-        |kept: &[usize]| kept.iter().map(|index| narrowest(*index) + GAP).sum::<usize>().saturating_sub(GAP);
-    let is_uniform =
-        |index: usize| rows.len() > 1 && rows.windows(2).all(|pair| pair[0].get(index) == pair[1].get(index));
+    let narrowest = |index: usize| {
+        if is_in(FREE_TEXT, index) {
+            full[index].min(MIN_WRAP_WIDTH)
+        } else {
+            full[index]
+        }
+    };
+    let total = |kept: &[usize]| {
+        kept.iter()
+            .map(|index| narrowest(*index) + GAP)
+            .sum::<usize>()
+            .saturating_sub(GAP)
+    };
+    let is_uniform = |index: usize| {
+        rows.len() > 1
+            && rows
+                .windows(2)
+                .all(|pair| pair[0].get(index) == pair[1].get(index))
+    };
     while total(&kept) > width {
-        let optional =
-            kept.iter().copied().filter(|index| *index >= IDENTIFYING && !is_in(ESSENTIAL, *index));
-        let Some(dropped) = optional.max_by_key(|index| (is_in(MINOR, *index), is_uniform(*index), *index))
+        let optional = kept
+            .iter()
+            .copied()
+            .filter(|index| *index >= IDENTIFYING && !is_in(ESSENTIAL, *index));
+        let Some(dropped) =
+            optional.max_by_key(|index| (is_in(MINOR, *index), is_uniform(*index), *index))
         else {
             break;
         };
@@ -119,7 +159,10 @@ pub(super) fn fit_to_width(
     let column = |index: usize| {
         let extra = spare.min(full[index] - narrowest(index));
         spare -= extra;
-        FittedColumn { index, wrap: Some(narrowest(index) + extra).filter(|wrap| *wrap < full[index]) }
+        FittedColumn {
+            index,
+            wrap: Some(narrowest(index) + extra).filter(|wrap| *wrap < full[index]),
+        }
     };
     kept.into_iter().map(column).collect()
 }
@@ -129,22 +172,37 @@ mod tests {
     use super::*;
 
     fn rows<const N: usize>(rows: &[[&str; N]]) -> Vec<Vec<String>> {
-        rows.iter().map(|row| row.map(str::to_owned).to_vec()).collect()
+        rows.iter()
+            .map(|row| row.map(str::to_owned).to_vec())
+            .collect()
     }
 
     #[test]
     fn minor_then_uniform_columns_are_dropped_first() {
         let headings = ["NAME", "GROUP", "CREATED", "WEIGHT", "RTT", "STATE"];
-        let rows =
-            rows(&[["db", "site", "1h", "100", "1", "Down"], ["web", "site", "2h", "100", "2", "Down"]]);
+        let rows = rows(&[
+            ["db", "site", "1h", "100", "1", "Down"],
+            ["web", "site", "2h", "100", "2", "Down"],
+        ]);
         let kept = |width| {
-            fit_to_width(&headings, &rows, width).iter().map(|column| column.index).collect::<Vec<_>>()
+            fit_to_width(&headings, &rows, width)
+                .iter()
+                .map(|column| column.index)
+                .collect::<Vec<_>>()
         };
         assert_eq!(kept(None), [0, 1, 2, 3, 4, 5]);
         assert_eq!(kept(Some(40)), [0, 1, 2, 3, 4, 5]);
         assert_eq!(kept(Some(39)), [0, 1, 3, 4, 5]);
-        assert_eq!(kept(Some(30)), [0, 1, 4, 5], "the weight is the same in both rows");
-        assert_eq!(kept(Some(1)), [0, 1, 5], "the state is kept although it is uniform and last");
+        assert_eq!(
+            kept(Some(30)),
+            [0, 1, 4, 5],
+            "the weight is the same in both rows"
+        );
+        assert_eq!(
+            kept(Some(1)),
+            [0, 1, 5],
+            "the state is kept although it is uniform and last"
+        );
     }
 
     #[test]
@@ -155,11 +213,17 @@ mod tests {
             &rows(&[["a", "db", "1h", &long]]),
             Some(80),
         );
-        assert_eq!(fitted.iter().map(|column| column.wrap).collect::<Vec<_>>(), [None, None, None, Some(59)]);
+        assert_eq!(
+            fitted.iter().map(|column| column.wrap).collect::<Vec<_>>(),
+            [None, None, None, Some(59)]
+        );
     }
 
     #[test]
     fn multiline_cell_is_as_wide_as_its_longest_line() {
-        assert_eq!(fit_to_width(&["A", "B", "C"], &rows(&[["1", "2", "one\ntwo"]]), Some(9)).len(), 3);
+        assert_eq!(
+            fit_to_width(&["A", "B", "C"], &rows(&[["1", "2", "one\ntwo"]]), Some(9)).len(),
+            3
+        );
     }
 }

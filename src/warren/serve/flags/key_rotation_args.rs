@@ -10,7 +10,12 @@ pub(crate) struct KeyRotationArgs {
     #[arg(long, value_name = "STEP", value_enum, help_heading = "Maintenance")]
     pub(in crate::serve) rotate_ca: Option<CaRotationStep>,
     /// Add the operator key in FILE to the store and exit. FILE is created if it does not exist. Gateways can then start with either the old key or the new one
-    #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca", help_heading = "Maintenance")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with = "rotate_ca",
+        help_heading = "Maintenance"
+    )]
     pub(in crate::serve) add_operator_key: Option<PathBuf>,
     /// Remove all operator keys except the configured one from the store, then exit
     #[arg(long, conflicts_with_all = ["rotate_ca", "add_operator_key"], help_heading = "Maintenance")]

@@ -24,7 +24,12 @@ pub(crate) struct SiteArgs {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) pin_gateways: bool,
     /// CA certificate (PEM) for verifying the gateway [default: the CA whose fingerprint the registration token carries, or else the system trust store]
-    #[arg(long, env = "WARREN_CA", value_name = "FILE", help_heading = "Gateway connection")]
+    #[arg(
+        long,
+        env = "WARREN_CA",
+        value_name = "FILE",
+        help_heading = "Gateway connection"
+    )]
     pub(crate) ca: Option<PathBuf>,
     /// Fingerprint of the gateway's CA certificate, for enrolling with a ServiceAccount token (see `warren ca --fingerprint`)
     #[arg(
@@ -65,14 +70,29 @@ pub(crate) struct SiteArgs {
     #[arg(long, env = "NAME", value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// Label by which resources can select this agent (repeatable)
-    #[arg(long = "label", env = "WARREN_LABELS", value_name = "KEY=VALUE", value_delimiter = ',')]
+    #[arg(
+        long = "label",
+        env = "WARREN_LABELS",
+        value_name = "KEY=VALUE",
+        value_delimiter = ','
+    )]
     pub(crate) labels: Vec<String>,
     /// Destination that the agent may connect to, such as db.corp:5432, 10.20.0.0/16 or * for all (repeatable); the installer asks if it is missing
-    #[arg(long, env = "WARREN_EGRESS_ALLOW", value_name = "PATTERN", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "WARREN_EGRESS_ALLOW",
+        value_name = "PATTERN",
+        value_delimiter = ','
+    )]
     #[serde(rename = "egress.allow")]
     pub(crate) egress_allow: Vec<String>,
     /// Local address of connections to targets; give at most one per address family [default: chosen by the system]
-    #[arg(long = "source-address", env = "WARREN_SOURCE_ADDRESS", value_name = "IP", value_delimiter = ',')]
+    #[arg(
+        long = "source-address",
+        env = "WARREN_SOURCE_ADDRESS",
+        value_name = "IP",
+        value_delimiter = ','
+    )]
     #[serde(rename = "source_address")]
     pub(crate) source_addresses: Vec<String>,
     /// Proxy for gateway connections: http://HOST:PORT, https://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
@@ -95,24 +115,49 @@ pub(crate) struct SiteArgs {
     )]
     pub(crate) data_dir: Option<PathBuf>,
     /// Address to listen on for connections from other agents in the group, or `off` to use only the gateway's relay [default: port 7400 of every IPv4 and IPv6 address]
-    #[arg(long, env = "WARREN_PEER_LISTEN", value_name = "ADDR", help_heading = "Group")]
+    #[arg(
+        long,
+        env = "WARREN_PEER_LISTEN",
+        value_name = "ADDR",
+        help_heading = "Group"
+    )]
     pub(crate) peer_listen: Option<String>,
     /// Address that other agents use to reach this agent [default: the --peer-listen address; if that is a wildcard, the local address of the connection to the gateway]
-    #[arg(long, env = "WARREN_PEER_ADVERTISE", value_name = "HOST:PORT", help_heading = "Group")]
+    #[arg(
+        long,
+        env = "WARREN_PEER_ADVERTISE",
+        value_name = "HOST:PORT",
+        help_heading = "Group"
+    )]
     pub(crate) peer_advertise: Option<String>,
     /// Never relay traffic to or from other agents in the group through the gateway
     #[arg(long, env = "WARREN_NO_PEER_RELAY", help_heading = "Group", value_parser = clap::builder::BoolishValueParser::new())]
     #[serde(skip)]
     pub(crate) no_peer_relay: bool,
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
-    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
+    #[arg(
+        long,
+        env = "WARREN_METRICS",
+        value_name = "ADDR",
+        help_heading = "Observability"
+    )]
     pub(crate) metrics: Option<String>,
     /// Host of an application to publish; the resource is named after the agent
-    #[arg(long, env = "APP_HOST", value_name = "HOST", help_heading = "Quick start")]
+    #[arg(
+        long,
+        env = "APP_HOST",
+        value_name = "HOST",
+        help_heading = "Quick start"
+    )]
     #[serde(rename = "app.host")]
     pub(crate) app_host: Option<String>,
     /// Port of the application given by --app-host
-    #[arg(long, env = "APP_PORT", value_name = "PORT", help_heading = "Quick start")]
+    #[arg(
+        long,
+        env = "APP_PORT",
+        value_name = "PORT",
+        help_heading = "Quick start"
+    )]
     #[serde(rename = "app.port")]
     pub(crate) app_port: Option<String>,
 }

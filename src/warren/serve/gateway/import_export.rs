@@ -42,18 +42,24 @@ pub(super) async fn export(
     let store = Store::open_existing(location).await?;
     let contents = store.export().await?;
     store.close().await;
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now_s = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     let text = contents.to_text(now_s);
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Exported", "from");
     if file == Path::new(STDIO_PATH) {
         let mut out = io::stdout().lock();
-        out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("failed to write to stdout")?;
+        out.write_all(text.as_bytes())
+            .and_then(|()| out.flush())
+            .context("failed to write to stdout")?;
         print_stderr(message);
         return Ok(());
     }
     // The export contains all of the store's data, so only its owner may read it.
-    owner_only_file::write_private(file, text.as_bytes()).context("failed to write the export file")?;
+    owner_only_file::write_private(file, text.as_bytes())
+        .context("failed to write the export file")?;
     print_stderr(format_args!(
         "{message}. Secrets remain encrypted, so back up the operator key separately."
     ));
@@ -89,17 +95,24 @@ pub(super) async fn import(
 
 fn read_input(file: &Path) -> anyhow::Result<String> {
     if file == Path::new(STDIO_PATH) {
-        return text_file::read_limited(io::stdin().lock(), u64::MAX).context("failed to read stdin");
+        return text_file::read_limited(io::stdin().lock(), u64::MAX)
+            .context("failed to read stdin");
     }
     let read = text_file::read(file);
     read.map_err(|error| {
-        CliError::usage(format_args!("failed to read `{}`", file.display())).with_source(error).into()
+        CliError::usage(format_args!("failed to read `{}`", file.display()))
+            .with_source(error)
+            .into()
     })
 }
 
 impl TransferSummary {
     fn new(location: &StoreLocation, file: &Path, contents: &StoreExport) -> Self {
-        Self { store: location.to_string(), file: file.display().to_string(), rows: contents.row_counts() }
+        Self {
+            store: location.to_string(),
+            file: file.display().to_string(),
+            rows: contents.row_counts(),
+        }
     }
 
     fn describe(&self, verb: &str, preposition: &str) -> String {
@@ -116,6 +129,10 @@ impl TransferSummary {
 
     /// Prints the summary as JSON or YAML. Prints nothing in table format.
     fn show(&self, format: OutputFormat) -> anyhow::Result<()> {
-        if format.is_table() { Ok(()) } else { format.show_result(self, "") }
+        if format.is_table() {
+            Ok(())
+        } else {
+            format.show_result(self, "")
+        }
     }
 }

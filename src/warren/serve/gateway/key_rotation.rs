@@ -69,7 +69,12 @@ struct PendingAgentView {
 }
 
 impl From<RotationStatus> for CaRotationView {
-    fn from(RotationStatus { stage, pending_agents }: RotationStatus) -> Self {
+    fn from(
+        RotationStatus {
+            stage,
+            pending_agents,
+        }: RotationStatus,
+    ) -> Self {
         let (stage, next) = match (stage, pending_agents.is_empty()) {
             (RotationStage::Idle, _) => ("idle", "none; no rotation is in progress"),
             (RotationStage::Distributing, _) => (
@@ -80,7 +85,9 @@ impl From<RotationStatus> for CaRotationView {
                 "signing",
                 "wait for all agents to get certificates from the new CA, then run `--rotate-ca finish`",
             ),
-            (RotationStage::Signing, true) => ("signing", "run `--rotate-ca finish` to remove the old CA"),
+            (RotationStage::Signing, true) => {
+                ("signing", "run `--rotate-ca finish` to remove the old CA")
+            }
         };
         let to_view = |pending: PendingRotationAgent| PendingAgentView {
             agent: pending.agent.to_string(),
@@ -88,7 +95,11 @@ impl From<RotationStatus> for CaRotationView {
             group: pending.group.to_string(),
             certificate_expires: DisplayTime::from_seconds(pending.certificate_expires_s),
         };
-        Self { stage, next, pending_agents: pending_agents.into_iter().map(to_view).collect() }
+        Self {
+            stage,
+            next,
+            pending_agents: pending_agents.into_iter().map(to_view).collect(),
+        }
     }
 }
 
@@ -99,9 +110,17 @@ impl View for CaRotationView {
         if !self.pending_agents.is_empty() {
             let rows = self.pending_agents.iter().map(|pending| {
                 let expires = pending.certificate_expires.relative();
-                vec![pending.agent.clone(), pending.name.clone(), pending.group.clone(), expires]
+                vec![
+                    pending.agent.clone(),
+                    pending.name.clone(),
+                    pending.group.clone(),
+                    expires,
+                ]
             });
-            page.table(&["PENDING AGENT", "NAME", "GROUP", "CERTIFICATE EXPIRES"], rows);
+            page.table(
+                &["PENDING AGENT", "NAME", "GROUP", "CERTIFICATE EXPIRES"],
+                rows,
+            );
         }
     }
 }

@@ -16,8 +16,8 @@ use std::{
 use rustix::{
     io::{FdFlags, fcntl_setfd},
     net::{
-        RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-        SendFlags, recvmsg, sendmsg,
+        RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+        SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -119,7 +119,10 @@ impl Channel {
         let bytes = encode(message)?;
         let mut unsent = &bytes[..];
         while !unsent.is_empty() {
-            let count = self.0.async_io(Interest::WRITABLE, || self.try_send(unsent, descriptors)).await?;
+            let count = self
+                .0
+                .async_io(Interest::WRITABLE, || self.try_send(unsent, descriptors))
+                .await?;
             unsent = &unsent[count..];
             descriptors = &[];
         }
@@ -128,7 +131,9 @@ impl Channel {
 
     /// Returns the next message and its descriptors, or `None` once every process has closed the other end. Not cancel
     /// safe.
-    pub(super) async fn receive<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+    pub(super) async fn receive<T: DeserializeOwned>(
+        &self,
+    ) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         let mut descriptors = Vec::new();
         let mut length = [0; 4];
         if !self.fill(&mut length, &mut descriptors).await? {
@@ -136,7 +141,10 @@ impl Channel {
         }
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_MESSAGE_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the message is too long"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the message is too long",
+            ));
         }
         let mut json = vec![0; length];
         if !self.fill(&mut json, &mut descriptors).await? {
@@ -151,9 +159,17 @@ impl Channel {
     }
 
     /// Returns `false` if the other end is closed first.
-    async fn fill(&self, mut buffer: &mut [u8], descriptors: &mut Vec<OwnedFd>) -> io::Result<bool> {
+    async fn fill(
+        &self,
+        mut buffer: &mut [u8],
+        descriptors: &mut Vec<OwnedFd>,
+    ) -> io::Result<bool> {
         while !buffer.is_empty() {
-            match self.0.async_io(Interest::READABLE, || self.try_receive(buffer, descriptors)).await {
+            match self
+                .0
+                .async_io(Interest::READABLE, || self.try_receive(buffer, descriptors))
+                .await
+            {
                 Ok(0) => return Ok(false),
                 Ok(count) => buffer = &mut buffer[count..],
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(false),
@@ -167,9 +183,17 @@ impl Channel {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "too many file descriptors"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "too many file descriptors",
+            ));
         }
-        Ok(sendmsg(&self.0, &[IoSlice::new(bytes)], &mut control, SendFlags::empty())?)
+        Ok(sendmsg(
+            &self.0,
+            &[IoSlice::new(bytes)],
+            &mut control,
+            SendFlags::empty(),
+        )?)
     }
 
     fn try_receive(&self, buffer: &mut [u8], descriptors: &mut Vec<OwnedFd>) -> io::Result<usize> {
@@ -181,7 +205,9 @@ impl Channel {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let received = recvmsg(&self.0, &mut [IoSliceMut::new(buffer)], &mut control, FLAGS)?;
         for message in control.drain() {
-            let RecvAncillaryMessage::ScmRights(passed) = message else { continue };
+            let RecvAncillaryMessage::ScmRights(passed) = message else {
+                continue;
+            };
             for descriptor in passed {
                 // The commands that an agent runs must not inherit these.
                 fcntl_setfd(&descriptor, FdFlags::CLOEXEC)?;
@@ -205,7 +231,11 @@ mod tests {
         let far = Channel::from(into_stream(far).unwrap());
         let file = File::open("/dev/null").unwrap();
         // The long message takes several writes.
-        let messages = [("x".repeat(900_000), MAX_DESCRIPTORS), ("short".into(), 0), ("last".into(), 1)];
+        let messages = [
+            ("x".repeat(900_000), MAX_DESCRIPTORS),
+            ("short".into(), 0),
+            ("last".into(), 1),
+        ];
         let sending = async {
             for (text, count) in &messages {
                 near.send(text, &vec![file.as_fd(); *count]).await.unwrap();
@@ -235,10 +265,25 @@ mod tests {
         ] {
             serde_json::from_str::<ToSuccessor>(json).unwrap();
         }
-        let started = FromSuccessor::Started { pid: 9, version: "1".into() };
-        let failed = FromSuccessor::Failed { reason: "no".into() };
-        let sent = (started, FromSuccessor::Prepared, FromSuccessor::Ready, FromSuccessor::Serving, failed);
-        let requests = [ToPredecessor::Metrics, ToPredecessor::Sessions, ToPredecessor::Drain];
+        let started = FromSuccessor::Started {
+            pid: 9,
+            version: "1".into(),
+        };
+        let failed = FromSuccessor::Failed {
+            reason: "no".into(),
+        };
+        let sent = (
+            started,
+            FromSuccessor::Prepared,
+            FromSuccessor::Ready,
+            FromSuccessor::Serving,
+            failed,
+        );
+        let requests = [
+            ToPredecessor::Metrics,
+            ToPredecessor::Sessions,
+            ToPredecessor::Drain,
+        ];
         assert_eq!(
             serde_json::to_string(&(sent, requests)).unwrap(),
             r#"[[{"Started":{"pid":9,"version":"1"}},"Prepared","Ready","Serving",{"Failed":{"reason":"no"}}],["Metrics","Sessions","Drain"]]"#

@@ -55,7 +55,12 @@ pub(crate) async fn run(
             break upgrade;
         }
     };
-    let Upgrade { pid, version, previous_pid, previous_version } = &upgrade;
+    let Upgrade {
+        pid,
+        version,
+        previous_pid,
+        previous_version,
+    } = &upgrade;
     let message = format!(
         "The {role} now runs version {version} as process {pid}. Process {previous_pid} (version {previous_version}) exits when its sessions have ended."
     );
@@ -65,22 +70,30 @@ pub(crate) async fn run(
 /// Returns `None` if a hot restart that was already in progress has replaced the process.
 async fn request(pid: Pid, data_dir: &Path, role: &str) -> anyhow::Result<Option<Upgrade>> {
     let requested_ms = now_ms();
-    kill_process(pid, Signal::USR2)
-        .with_context(|| format!("failed to signal process {}; run this as root", pid.as_raw_pid()))?;
+    kill_process(pid, Signal::USR2).with_context(|| {
+        format!(
+            "failed to signal process {}; run this as root",
+            pid.as_raw_pid()
+        )
+    })?;
     let mut deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         match UpgradeResult::load(data_dir) {
             // A result from the future is from before the clock was set back.
-            Some(result) if (requested_ms..=now_ms()).contains(&result.started_ms) => match result.outcome {
-                Ok(upgrade) => return Ok(Some(upgrade)),
-                Err(reason) if find_holder(data_dir, role)? == Some(pid) => {
-                    bail!("the upgrade failed, and the old process is still running: {reason}")
+            Some(result) if (requested_ms..=now_ms()).contains(&result.started_ms) => {
+                match result.outcome {
+                    Ok(upgrade) => return Ok(Some(upgrade)),
+                    Err(reason) if find_holder(data_dir, role)? == Some(pid) => {
+                        bail!("the upgrade failed, and the old process is still running: {reason}")
+                    }
+                    Err(reason) => bail!("the upgrade failed: {reason}"),
                 }
-                Err(reason) => bail!("the upgrade failed: {reason}"),
-            },
-            Some(UpgradeResult { outcome: Ok(earlier), .. })
-                if is_same_process(earlier.previous_pid, pid)
-                    && find_holder(data_dir, role)? != Some(pid) =>
+            }
+            Some(UpgradeResult {
+                outcome: Ok(earlier),
+                ..
+            }) if is_same_process(earlier.previous_pid, pid)
+                && find_holder(data_dir, role)? != Some(pid) =>
             {
                 return Ok(None);
             }
@@ -96,7 +109,10 @@ async fn request(pid: Pid, data_dir: &Path, role: &str) -> anyhow::Result<Option
         Some(holder) => format!("process {} has taken over", holder.as_raw_pid()),
         None => "nothing is running now".to_owned(),
     };
-    let message = format!("process {} reported no result, and {state}; see its log", pid.as_raw_pid());
+    let message = format!(
+        "process {} reported no result, and {state}; see its log",
+        pid.as_raw_pid()
+    );
     Err(CliError::unreachable(message).into())
 }
 
@@ -106,14 +122,20 @@ fn is_same_process(number: u32, pid: Pid) -> bool {
 
 fn find_holder(data_dir: &Path, role: &str) -> anyhow::Result<Option<Pid>> {
     OwnerMark::find_holder(data_dir, role).with_context(|| {
-        format!("failed to access `{}`; run this as root or as the service's user", data_dir.display())
+        format!(
+            "failed to access `{}`; run this as root or as the service's user",
+            data_dir.display()
+        )
     })
 }
 
 fn find_data_dir(args: &UpgradeArgs) -> Result<Option<PathBuf>, CliError> {
-    let (None, Some(path)) = (&args.data_dir, &args.config) else { return Ok(args.data_dir.clone()) };
+    let (None, Some(path)) = (&args.data_dir, &args.config) else {
+        return Ok(args.data_dir.clone());
+    };
     let unreadable = || CliError::usage(format!("failed to read config file `{}`", path.display()));
-    let text = warren_net::text_file::read(path).map_err(|error| unreadable().with_source(error))?;
+    let text =
+        warren_net::text_file::read(path).map_err(|error| unreadable().with_source(error))?;
     // The parser's own message would quote the file, which may hold a token.
     let invalid = |_| unreadable().with_source("it is not valid YAML; check it with --dump-config");
     let setting: Option<DataDirSetting> = serde_saphyr::from_str(&text).map_err(invalid)?;

@@ -54,21 +54,41 @@ pub(in crate::serve) fn run_detached<C>(
     load_config: impl FnOnce() -> anyhow::Result<C>,
     run: impl FnOnce(C) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let Ok(stage) = env::var(ENVIRONMENT_VARIABLE) else { return run(load_config()?) };
-    let result = load_config().and_then(|config| if stage == DETACH { detach() } else { run(config) });
+    let Ok(stage) = env::var(ENVIRONMENT_VARIABLE) else {
+        return run(load_config()?);
+    };
+    let result = load_config().and_then(|config| {
+        if stage == DETACH {
+            detach()
+        } else {
+            run(config)
+        }
+    });
     if let Err(error) = &result {
         // After the handover, nothing reads this.
-        drop(send_blocking(&FromSuccessor::Failed { reason: format!("{error:#}") }));
+        drop(send_blocking(&FromSuccessor::Failed {
+            reason: format!("{error:#}"),
+        }));
     }
     result
 }
 
 fn detach() -> anyhow::Result<()> {
     let mut arguments = env::args_os();
-    let mut command = Command::new(env::current_exe().context("failed to locate the warren binary")?);
-    command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(ENVIRONMENT_VARIABLE, TAKE_OVER);
-    let pid = command.spawn().context("failed to start the new process")?.id();
-    Ok(send_blocking(&FromSuccessor::Started { pid, version: env!("CARGO_PKG_VERSION").to_owned() })?)
+    let mut command =
+        Command::new(env::current_exe().context("failed to locate the warren binary")?);
+    command
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .env(ENVIRONMENT_VARIABLE, TAKE_OVER);
+    let pid = command
+        .spawn()
+        .context("failed to start the new process")?
+        .id();
+    Ok(send_blocking(&FromSuccessor::Started {
+        pid,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    })?)
 }
 
 fn send_blocking(message: &FromSuccessor) -> io::Result<()> {
@@ -89,9 +109,22 @@ impl Takeover {
         if env::var_os(ENVIRONMENT_VARIABLE).is_none() {
             return Ok(None);
         }
-        let channel = Channel::from(channel::into_stream(io::stdin().as_fd().try_clone_to_owned()?)?);
-        let offer = channel.receive().await.context("failed to read from the old process")?;
-        let Some((ToSuccessor::Offer { generation, program, store }, descriptors)) = offer else {
+        let channel = Channel::from(channel::into_stream(
+            io::stdin().as_fd().try_clone_to_owned()?,
+        )?);
+        let offer = channel
+            .receive()
+            .await
+            .context("failed to read from the old process")?;
+        let Some((
+            ToSuccessor::Offer {
+                generation,
+                program,
+                store,
+            },
+            descriptors,
+        )) = offer
+        else {
             sleep(EXIT_DELAY).await;
             return Ok(None);
         };
@@ -101,8 +134,11 @@ impl Takeover {
             "the running process uses the store {store}; changing it needs a restart"
         );
         let mut files = descriptors.into_iter().map(File::from);
-        DataDirLock::inherit(files.next().context("the old process sent no lock")?, data_dir)?
-            .hold_until_exit();
+        DataDirLock::inherit(
+            files.next().context("the old process sent no lock")?,
+            data_dir,
+        )?
+        .hold_until_exit();
         listener::set_sharing(Sharing::Standby);
         let takeover = Self {
             channel,
@@ -111,7 +147,10 @@ impl Takeover {
             released: ReleasedState::default(),
         };
         takeover.receive_step().await?;
-        tracing::info!(generation = generation.number, "received the old process's sockets");
+        tracing::info!(
+            generation = generation.number,
+            "received the old process's sockets"
+        );
         Ok(Some((takeover, program, files.next())))
     }
 
@@ -160,7 +199,12 @@ impl Takeover {
     /// that process has died.
     async fn receive_step(&self) -> anyhow::Result<Option<ToSuccessor>> {
         loop {
-            match self.channel.receive().await.context("failed to read from the old process")? {
+            match self
+                .channel
+                .receive()
+                .await
+                .context("failed to read from the old process")?
+            {
                 Some((ToSuccessor::Sockets(keys), sockets)) => {
                     ensure!(
                         keys.len() == sockets.len(),
@@ -171,9 +215,12 @@ impl Takeover {
                         .for_each(|(key, socket)| listener::inherit(key, socket.into()));
                 }
                 Some((ToSuccessor::Predecessor(info), descriptors)) => {
-                    let socket: OwnedFd =
-                        descriptors.into_iter().next().context("the old process sent no channel")?;
-                    self.predecessors.add(info, channel::into_stream(socket)?.into());
+                    let socket: OwnedFd = descriptors
+                        .into_iter()
+                        .next()
+                        .context("the old process sent no channel")?;
+                    self.predecessors
+                        .add(info, channel::into_stream(socket)?.into());
                 }
                 Some((step, _)) => return Ok(Some(step)),
                 None => {

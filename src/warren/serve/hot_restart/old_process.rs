@@ -104,9 +104,14 @@ pub(super) fn find_program() -> anyhow::Result<PathBuf> {
     let name = PathBuf::from(env::args_os().next().unwrap_or_default());
     let candidates = match name.parent() {
         Some(parent) if parent != Path::new("") => vec![name],
-        _ => env::split_paths(&env::var_os("PATH").unwrap_or_default()).map(|dir| dir.join(&name)).collect(),
+        _ => env::split_paths(&env::var_os("PATH").unwrap_or_default())
+            .map(|dir| dir.join(&name))
+            .collect(),
     };
-    match candidates.into_iter().find(|path| fs::canonicalize(path).is_ok_and(|path| path == binary)) {
+    match candidates
+        .into_iter()
+        .find(|path| fs::canonicalize(path).is_ok_and(|path| path == binary))
+    {
         Some(path) => std::path::absolute(path).context("failed to locate the warren binary"),
         None => Ok(binary),
     }
@@ -115,18 +120,31 @@ pub(super) fn find_program() -> anyhow::Result<PathBuf> {
 impl Owner {
     /// Hands over after one of `requests`, and then lingers. `takeover` is the hot restart that has started this process.
     pub(super) async fn run(self, mut requests: unix::Signal, takeover: Option<Takeover>) {
-        let role = if matches!(self.server, Server::Agent(_)) { "agent" } else { "gateway" };
+        let role = if matches!(self.server, Server::Agent(_)) {
+            "agent"
+        } else {
+            "gateway"
+        };
         let mark = OwnerMark::acquire(&self.data_dir, role);
         self.status.role.send_replace(Role::Owner);
         let supervising = self.status.predecessors.supervise(&self.server);
         if let Some(takeover) = takeover {
             count_hot_restart("ok");
-            info!(generation = takeover.generation.number, "took over from the old process");
+            info!(
+                generation = takeover.generation.number,
+                "took over from the old process"
+            );
             takeover.send(FromSuccessor::Serving).await;
         }
         let mut generation = self.server.generation();
         let (started_ms, successor, requests) = loop {
-            if self.drain.run_until_cancelled(requests.recv()).await.flatten().is_none() {
+            if self
+                .drain
+                .run_until_cancelled(requests.recv())
+                .await
+                .flatten()
+                .is_none()
+            {
                 drop(mark);
                 self.status.predecessors.drain_all().await;
                 return std::future::pending().await;
@@ -140,23 +158,42 @@ impl Owner {
                     let error = error_chain(&error);
                     count_hot_restart("failed");
                     error!(error, "hot restart failed, continuing with this process");
-                    UpgradeResult { started_ms, outcome: Err(error) }.store(&self.data_dir).await;
+                    UpgradeResult {
+                        started_ms,
+                        outcome: Err(error),
+                    }
+                    .store(&self.data_dir)
+                    .await;
                 }
             }
         };
         drop((mark, supervising));
         let committing = async {
             let upgrade = self.commit(successor).await;
-            UpgradeResult { started_ms, outcome: upgrade }.store(&self.data_dir).await;
+            UpgradeResult {
+                started_ms,
+                outcome: upgrade,
+            }
+            .store(&self.data_dir)
+            .await;
         };
         tokio::join!(
             committing,
-            serve_successors(requests, &self.server, &self.telemetry, &self.drain, &self.stop)
+            serve_successors(
+                requests,
+                &self.server,
+                &self.telemetry,
+                &self.drain,
+                &self.stop
+            )
         );
     }
 
     /// Starts a successor and waits until it is ready. Also returns the channel for its later requests.
-    async fn start_successor(&self, generation: Generation) -> Result<(Successor, Channel), RestartError> {
+    async fn start_successor(
+        &self,
+        generation: Generation,
+    ) -> Result<(Successor, Channel), RestartError> {
         if std::process::id() == 1 {
             return Err(RestartError::InitProcess);
         }
@@ -170,12 +207,19 @@ impl Owner {
         listener::set_sharing(Sharing::Shared);
         let preparing = async {
             let offering = timeout(PREPARE_TIMEOUT, self.offer(&mut successor, generation));
-            offering.await.map_err(|_| RestartError::Timeout(PREPARE_TIMEOUT))??;
+            offering
+                .await
+                .map_err(|_| RestartError::Timeout(PREPARE_TIMEOUT))??;
             timeout(READY_TIMEOUT, self.release(&mut successor))
                 .await
                 .map_err(|_| RestartError::Timeout(READY_TIMEOUT))?
         };
-        match self.drain.run_until_cancelled(preparing).await.unwrap_or(Err(RestartError::ShuttingDown)) {
+        match self
+            .drain
+            .run_until_cancelled(preparing)
+            .await
+            .unwrap_or(Err(RestartError::ShuttingDown))
+        {
             Ok(requests) => Ok((successor, requests)),
             Err(error) => {
                 let error = successor.abort(error).await;
@@ -186,32 +230,56 @@ impl Owner {
         }
     }
 
-    async fn offer(&self, successor: &mut Successor, generation: Generation) -> Result<(), RestartError> {
+    async fn offer(
+        &self,
+        successor: &mut Successor,
+        generation: Generation,
+    ) -> Result<(), RestartError> {
         if let FromSuccessor::Started { pid, version } = successor.receive().await? {
             info!(pid, version, "new process has started");
             successor.started = Some((pid, version));
         }
         let lock = DataDirLock::share()?;
-        let files: Vec<_> = [&lock].into_iter().chain(&self.stdin).map(File::as_fd).collect();
+        let files: Vec<_> = [&lock]
+            .into_iter()
+            .chain(&self.stdin)
+            .map(File::as_fd)
+            .collect();
         successor
             .channel
             .send(
-                &ToSuccessor::Offer { generation, program: self.program.clone(), store: self.store.clone() },
+                &ToSuccessor::Offer {
+                    generation,
+                    program: self.program.clone(),
+                    store: self.store.clone(),
+                },
                 &files,
             )
             .await?;
         self.status.predecessors.pass_on(&successor.channel).await?;
         successor.send_new_sockets().await?;
-        successor.channel.send(&ToSuccessor::EndOfOffer, &[]).await?;
+        successor
+            .channel
+            .send(&ToSuccessor::EndOfOffer, &[])
+            .await?;
         successor.receive().await.map(drop)
     }
 
     async fn release(&self, successor: &mut Successor) -> Result<Channel, RestartError> {
         let state = self.server.release().await?;
         let (requests, other_end) = channel::socket_pair()?;
-        let own = PredecessorInfo { generation: self.server.generation().number, port: state.port };
-        successor.channel.send(&ToSuccessor::Predecessor(own), &[other_end.as_fd()]).await?;
-        successor.channel.send(&ToSuccessor::Released(state), &[]).await?;
+        let own = PredecessorInfo {
+            generation: self.server.generation().number,
+            port: state.port,
+        };
+        successor
+            .channel
+            .send(&ToSuccessor::Predecessor(own), &[other_end.as_fd()])
+            .await?;
+        successor
+            .channel
+            .send(&ToSuccessor::Released(state), &[])
+            .await?;
         info!("released the state to the new process");
         successor.receive().await?;
         successor.send_new_sockets().await?;
@@ -227,7 +295,10 @@ impl Owner {
         self.status.role.send_replace(Role::Lingering);
         self.status.predecessors.clear();
         DataDirLock::leave_to_successor();
-        info!(pid, version, "handed over to the new process, finishing open sessions");
+        info!(
+            pid,
+            version, "handed over to the new process, finishing open sessions"
+        );
         let confirming = async {
             successor.channel.send(&ToSuccessor::Committed, &[]).await?;
             successor.receive().await
@@ -239,7 +310,12 @@ impl Owner {
             ));
         }
         let previous_version = env!("CARGO_PKG_VERSION").to_owned();
-        Ok(Upgrade { pid, version, previous_pid: std::process::id(), previous_version })
+        Ok(Upgrade {
+            pid,
+            version,
+            previous_pid: std::process::id(),
+            previous_version,
+        })
     }
 }
 
@@ -248,10 +324,20 @@ impl Successor {
     fn spawn(program: &Path) -> Result<Self, RestartError> {
         let (socket, other_end) = channel::socket_pair()?;
         let mut command = Command::new(program);
-        command.args(env::args_os().skip(1)).env(ENVIRONMENT_VARIABLE, DETACH).stdin(other_end);
-        let launcher =
-            command.spawn().map_err(|source| RestartError::Spawn { program: program.to_owned(), source })?;
-        Ok(Self { channel: socket.into(), launcher, started: None, sockets_sent: 0 })
+        command
+            .args(env::args_os().skip(1))
+            .env(ENVIRONMENT_VARIABLE, DETACH)
+            .stdin(other_end);
+        let launcher = command.spawn().map_err(|source| RestartError::Spawn {
+            program: program.to_owned(),
+            source,
+        })?;
+        Ok(Self {
+            channel: socket.into(),
+            launcher,
+            started: None,
+            sockets_sent: 0,
+        })
     }
 
     /// Returns its next report, unless that is a failure.
@@ -269,7 +355,9 @@ impl Successor {
         for batch in exported.sockets.chunks(MAX_DESCRIPTORS) {
             let keys = batch.iter().map(|(key, _)| key.clone()).collect();
             let sockets: Vec<_> = batch.iter().map(|(_, socket)| socket.as_fd()).collect();
-            self.channel.send(&ToSuccessor::Sockets(keys), &sockets).await?;
+            self.channel
+                .send(&ToSuccessor::Sockets(keys), &sockets)
+                .await?;
         }
         Ok(())
     }
@@ -304,7 +392,10 @@ impl Successor {
         {
             self.started = Some((pid, version));
         }
-        if let Some(pid) = self.started.and_then(|(pid, _)| Pid::from_raw(pid.try_into().ok()?)) {
+        if let Some(pid) = self
+            .started
+            .and_then(|(pid, _)| Pid::from_raw(pid.try_into().ok()?))
+        {
             let _ = kill_process(pid, Signal::KILL);
             drop(timeout(FINISH_TIMEOUT, self.channel.wait_until_closed()).await);
         }

@@ -53,10 +53,12 @@ impl OwnerMark {
             .open(&path)
             .map(drop);
         // On a read-only disk, the file from an earlier start can still be locked.
-        let locked = File::open(&path).or_else(|error| created.and(Err(error))).and_then(|file| {
-            fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
-            Ok(Self { _file: file })
-        });
+        let locked = File::open(&path)
+            .or_else(|error| created.and(Err(error)))
+            .and_then(|file| {
+                fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
+                Ok(Self { _file: file })
+            });
         locked.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to lock a file that `upgrade` needs")).ok()
     }
 
@@ -64,8 +66,8 @@ impl OwnerMark {
     pub(super) fn find_holder(data_dir: &Path, role: &str) -> io::Result<Option<Pid>> {
         match open_untrusted(&mark_path(data_dir, role)) {
             Ok(file) => {
-                let holder =
-                    fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?.and_then(|lock| lock.pid);
+                let holder = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?
+                    .and_then(|lock| lock.pid);
                 // A lock that belongs to no single process is reported as -1, which `kill` takes to mean all of them.
                 Ok(holder.filter(|pid| pid.as_raw_pid() > 0))
             }
@@ -78,14 +80,25 @@ impl OwnerMark {
 impl UpgradeResult {
     pub(super) async fn store(self, data_dir: &Path) {
         let path = data_dir.join(RESULT_FILE);
-        let write = move || write_private(&path, &serde_json::to_vec(&self)?).map_err(io::Error::other);
-        if let Err(error) = spawn_blocking(write).await.map_err(io::Error::from).flatten() {
-            tracing::warn!(error = error_chain(&error), "failed to store the result of the hot restart");
+        let write =
+            move || write_private(&path, &serde_json::to_vec(&self)?).map_err(io::Error::other);
+        if let Err(error) = spawn_blocking(write)
+            .await
+            .map_err(io::Error::from)
+            .flatten()
+        {
+            tracing::warn!(
+                error = error_chain(&error),
+                "failed to store the result of the hot restart"
+            );
         }
     }
 
     pub(super) fn load(data_dir: &Path) -> Option<Self> {
-        serde_json::from_reader(io::BufReader::new(open_untrusted(&data_dir.join(RESULT_FILE)).ok()?)).ok()
+        serde_json::from_reader(io::BufReader::new(
+            open_untrusted(&data_dir.join(RESULT_FILE)).ok()?,
+        ))
+        .ok()
     }
 }
 

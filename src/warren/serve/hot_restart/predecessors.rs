@@ -50,7 +50,8 @@ struct Predecessor {
 
 impl Predecessors {
     pub(super) fn add(&self, info: PredecessorInfo, channel: Channel) {
-        self.0.send_modify(|all| all.push(Arc::new(Predecessor { info, channel })));
+        self.0
+            .send_modify(|all| all.push(Arc::new(Predecessor { info, channel })));
     }
 
     pub(super) fn clear(&self) {
@@ -75,7 +76,8 @@ impl Predecessors {
                 }
                 predecessor.supervise(&server).await;
                 predecessor.channel.wait_until_closed().await;
-                all.0.send_modify(|all| all.retain(|other| other.info.generation != generation));
+                all.0
+                    .send_modify(|all| all.retain(|other| other.info.generation != generation));
                 info!(generation, "old process has exited");
             });
         }
@@ -85,13 +87,20 @@ impl Predecessors {
     /// If the next hot restart would exceed the limit, gives those that have no sessions time to exit.
     pub(super) async fn wait_for_room(&self) {
         let mut all = self.0.subscribe();
-        let _ = timeout(IDLE_EXIT_TIMEOUT, all.wait_for(|all| all.len() < MAX_PREDECESSORS)).await;
+        let _ = timeout(
+            IDLE_EXIT_TIMEOUT,
+            all.wait_for(|all| all.len() < MAX_PREDECESSORS),
+        )
+        .await;
     }
 
     pub(super) async fn pass_on(&self, successor: &Channel) -> io::Result<()> {
         for predecessor in self.list() {
             successor
-                .send(&ToSuccessor::Predecessor(predecessor.info), &[predecessor.channel.as_fd()])
+                .send(
+                    &ToSuccessor::Predecessor(predecessor.info),
+                    &[predecessor.channel.as_fd()],
+                )
                 .await?;
         }
         Ok(())
@@ -104,7 +113,10 @@ impl Predecessors {
     pub(super) async fn fetch_metrics(&self) -> Vec<(u32, String)> {
         let fetch = async |predecessor: Arc<Predecessor>| {
             let text = timeout(REQUEST_TIMEOUT, predecessor.fetch_metrics()).await;
-            (predecessor.info.generation, text.ok().and_then(Result::ok).unwrap_or_default())
+            (
+                predecessor.info.generation,
+                text.ok().and_then(Result::ok).unwrap_or_default(),
+            )
         };
         join_all(self.list().into_iter().map(fetch)).await
     }
@@ -118,7 +130,9 @@ impl Predecessor {
     /// Returns when it has exited. If that cannot be done, drains it, so that no session escapes the rules.
     async fn supervise(&self, server: &Server) {
         let supervising = async {
-            server.supervise_sessions(self.request(ToPredecessor::Sessions).await?, self.info).await
+            server
+                .supervise_sessions(self.request(ToPredecessor::Sessions).await?, self.info)
+                .await
         };
         match supervising.await {
             Err(error) if !warren_net::listen::is_disconnect(&error) => {
@@ -131,13 +145,22 @@ impl Predecessor {
 
     async fn fetch_metrics(&self) -> io::Result<String> {
         let mut text = String::new();
-        self.request(ToPredecessor::Metrics).await?.read_to_string(&mut text).await?;
+        self.request(ToPredecessor::Metrics)
+            .await?
+            .read_to_string(&mut text)
+            .await?;
         Ok(text)
     }
 
     async fn drain(&self) {
         // This fails only if it has exited, or is stopped.
-        drop(timeout(REQUEST_TIMEOUT, self.channel.send(&ToPredecessor::Drain, &[])).await);
+        drop(
+            timeout(
+                REQUEST_TIMEOUT,
+                self.channel.send(&ToPredecessor::Drain, &[]),
+            )
+            .await,
+        );
     }
 
     /// Returns the socket on which it responds.
@@ -165,7 +188,10 @@ pub(super) async fn serve_successors(
             Err(error) if error.kind() == io::ErrorKind::InvalidData => continue,
             Ok(None) | Err(_) => break,
         };
-        let socket = descriptors.into_iter().next().and_then(|socket| channel::into_stream(socket).ok());
+        let socket = descriptors
+            .into_iter()
+            .next()
+            .and_then(|socket| channel::into_stream(socket).ok());
         match (request, socket) {
             (ToPredecessor::Drain, _) => {
                 was_asked_to_drain = true;
@@ -173,9 +199,9 @@ pub(super) async fn serve_successors(
             }
             (ToPredecessor::Metrics, Some(mut socket)) => {
                 let text = telemetry.render_metrics();
-                tokio::spawn(
-                    async move { timeout(REQUEST_TIMEOUT, socket.write_all(text.as_bytes())).await },
-                );
+                tokio::spawn(async move {
+                    timeout(REQUEST_TIMEOUT, socket.write_all(text.as_bytes())).await
+                });
             }
             (ToPredecessor::Sessions, Some(socket)) => {
                 let server = server.clone();

@@ -6,12 +6,21 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft limit on open files to the hard limit, and logs the result.
 pub(crate) fn raise_open_files() {
-    let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
+    let Rlimit {
+        current: before,
+        maximum,
+    } = getrlimit(Resource::Nofile);
     let previous = DisplayLimit(before);
     let limit = DisplayLimit(maximum);
     if before == maximum {
         tracing::info!(%limit, "open file limit");
-    } else if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    } else if let Err(error) = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
         tracing::warn!(%error, limit = %previous, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
     } else {
         tracing::info!(%previous, %limit, "raised open file limit");
@@ -55,7 +64,9 @@ mod tests {
             rustix::process::dumpable_behavior().unwrap(),
             rustix::process::DumpableBehavior::NotDumpable
         );
-        assert!(std::fs::read_dir("/proc/self/fd").is_ok() && std::fs::read("/proc/self/statm").is_ok());
+        assert!(
+            std::fs::read_dir("/proc/self/fd").is_ok() && std::fs::read("/proc/self/statm").is_ok()
+        );
     }
 
     #[test]
@@ -63,7 +74,14 @@ mod tests {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         // Lower the limit by only one, so that other tests in this process are not affected.
         let lower = maximum.map(|hard| hard - 1).or(current);
-        setrlimit(Resource::Nofile, Rlimit { current: lower, maximum }).unwrap();
+        setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: lower,
+                maximum,
+            },
+        )
+        .unwrap();
         assert_eq!(getrlimit(Resource::Nofile).current, lower);
         raise_open_files();
         assert_eq!(getrlimit(Resource::Nofile).current, maximum);

@@ -28,7 +28,10 @@ struct Family<'a> {
 pub(super) fn add_session_metrics(own: String, predecessors: &[(u32, String)]) -> String {
     let mut families = BTreeMap::<&str, Family<'_>>::new();
     for (generation, text) in predecessors {
-        for line in text.split_inclusive('\n').filter(|line| SESSION_METRICS.contains(&metric_name(line))) {
+        for line in text
+            .split_inclusive('\n')
+            .filter(|line| SESSION_METRICS.contains(&metric_name(line)))
+        {
             let name = metric_name(line);
             let family = families.entry(name).or_default();
             match line.strip_prefix(name) {
@@ -50,17 +53,29 @@ pub(super) fn add_session_metrics(own: String, predecessors: &[(u32, String)]) -
     for line in own.split_inclusive('\n') {
         merged += line;
         if line.starts_with("# TYPE") {
-            merged.extend(families.remove(metric_name(line)).map(|family| family.samples));
+            merged.extend(
+                families
+                    .remove(metric_name(line))
+                    .map(|family| family.samples),
+            );
         }
     }
-    for Family { help, kind, samples } in families.values() {
+    for Family {
+        help,
+        kind,
+        samples,
+    } in families.values()
+    {
         merged.extend([*help, *kind, samples]);
     }
     merged
 }
 
 fn metric_name(line: &str) -> &str {
-    let line = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE ")).unwrap_or(line);
+    let line = line
+        .strip_prefix("# HELP ")
+        .or_else(|| line.strip_prefix("# TYPE "))
+        .unwrap_or(line);
     line.split(['{', ' ']).next().unwrap_or_default()
 }
 

@@ -39,7 +39,11 @@ enum ExportError {
 fn describe_status(status: &Status) -> String {
     match std::iter::successors(status.source(), |&error| error.source()).last() {
         Some(cause) => format!("connection failed: {cause}"),
-        None => format!("collector returned gRPC status {}: {}", i32::from(status.code()), status.message()),
+        None => format!(
+            "collector returned gRPC status {}: {}",
+            i32::from(status.code()),
+            status.message()
+        ),
     }
 }
 
@@ -94,8 +98,9 @@ impl CollectorClient {
                 tracing::warn!(%collector, error = &error as &dyn Error, "trace export failed; further errors will not be logged until an export succeeds");
             }
             let delay = backoff.next_delay(rand::random());
-            let is_final =
-                !error.is_retryable() || closing.is_cancelled() || Instant::now() + delay > deadline;
+            let is_final = !error.is_retryable()
+                || closing.is_cancelled()
+                || Instant::now() + delay > deadline;
             if is_final {
                 return self.record_failure(spans.len());
             }
@@ -117,13 +122,23 @@ impl CollectorClient {
 
     fn record_response(&mut self, spans: usize, response: ExportTraceServiceResponse) {
         let partial = response.partial_success.unwrap_or_default();
-        let rejected = u64::try_from(partial.rejected_spans).unwrap_or(0).min(spans as u64);
-        ExportResult::Exported.counter().increment(spans as u64 - rejected);
+        let rejected = u64::try_from(partial.rejected_spans)
+            .unwrap_or(0)
+            .min(spans as u64);
+        ExportResult::Exported
+            .counter()
+            .increment(spans as u64 - rejected);
         ExportResult::Rejected.counter().increment(rejected);
         if rejected > 0 {
-            tracing::debug!(rejected, reason = partial.error_message, "collector rejected spans");
+            tracing::debug!(
+                rejected,
+                reason = partial.error_message,
+                "collector rejected spans"
+            );
         }
-        if let Some(OutageEvent::Ended { duration, dropped }) = self.outage.record_success(Instant::now()) {
+        if let Some(OutageEvent::Ended { duration, dropped }) =
+            self.outage.record_success(Instant::now())
+        {
             let collector = &self.collector;
             let seconds = duration.as_secs();
             tracing::info!(%collector, outage_seconds = seconds, dropped_spans = dropped, "trace export recovered");

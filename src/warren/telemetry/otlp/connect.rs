@@ -23,7 +23,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a channel that connects on first use. `ca` is a PEM file that replaces the system roots.
-pub(super) fn lazy_channel(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Channel, CliError> {
+pub(super) fn lazy_channel(
+    collector: &CollectorUrl,
+    ca: Option<&Path>,
+) -> Result<Channel, CliError> {
     // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
     let endpoint = Endpoint::from_shared(format!("http://{}", collector.target()))
         .map_err(|error| config_error(collector, "invalid address").with_source(error))?
@@ -37,10 +40,12 @@ pub(super) fn lazy_channel(collector: &CollectorUrl, ca: Option<&Path>) -> Resul
         return Ok(endpoint.connect_lazy());
     }
     let connector = Arc::new(CollectorTlsConnector::new(collector, ca)?);
-    Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-        let connector = connector.clone();
-        async move { Ok::<_, io::Error>(TokioIo::new(connector.connect().await?)) }
-    })))
+    Ok(
+        endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+            let connector = connector.clone();
+            async move { Ok::<_, io::Error>(TokioIo::new(connector.connect().await?)) }
+        })),
+    )
 }
 
 /// Connects to a collector that has an https URL.
@@ -55,12 +60,16 @@ impl CollectorTlsConnector {
     pub(super) fn new(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Self, CliError> {
         let verification = match ca {
             Some(path) => CertVerification::Roots(text_file::read(path).map_err(|error| {
-                config_error(collector, &format!("failed to read `{}`", path.display())).with_source(error)
+                config_error(collector, &format!("failed to read `{}`", path.display()))
+                    .with_source(error)
             })?),
             None => CertVerification::SystemRoots,
         };
         let config = client_config(&verification, Some("h2")).map_err(|_| {
-            config_error(collector, "failed to load CA certificates: expected at least one in PEM format")
+            config_error(
+                collector,
+                "failed to load CA certificates: expected at least one in PEM format",
+            )
         })?;
         let target = collector.target().clone();
         Ok(Self {
@@ -73,10 +82,16 @@ impl CollectorTlsConnector {
 
     pub(super) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let socket = TcpStream::connect((self.target.host(), self.target.port())).await?;
-        self.tls.connect(self.name.clone(), socket).await.map_err(|error| {
-            let failure = TlsFailure::from_handshake_error(&error);
-            io::Error::new(error.kind(), format!("{failure}{}", failure.ca_advice("otlp.ca")))
-        })
+        self.tls
+            .connect(self.name.clone(), socket)
+            .await
+            .map_err(|error| {
+                let failure = TlsFailure::from_handshake_error(&error);
+                io::Error::new(
+                    error.kind(),
+                    format!("{failure}{}", failure.ca_advice("otlp.ca")),
+                )
+            })
     }
 }
 

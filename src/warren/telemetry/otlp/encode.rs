@@ -46,20 +46,40 @@ pub(super) fn export_request(
         ..Default::default()
     };
     let spans = spans.iter().map(|span| encode_span(span, &state)).collect();
-    let scoped = ScopeSpans { scope: Some(scope), spans, ..Default::default() };
-    let resource = ResourceMessage { attributes: resource.0.clone(), ..Default::default() };
-    let all = ResourceSpans { resource: Some(resource), scope_spans: vec![scoped], ..Default::default() };
-    ExportTraceServiceRequest { resource_spans: vec![all] }
+    let scoped = ScopeSpans {
+        scope: Some(scope),
+        spans,
+        ..Default::default()
+    };
+    let resource = ResourceMessage {
+        attributes: resource.0.clone(),
+        ..Default::default()
+    };
+    let all = ResourceSpans {
+        resource: Some(resource),
+        scope_spans: vec![scoped],
+        ..Default::default()
+    };
+    ExportTraceServiceRequest {
+        resource_spans: vec![all],
+    }
 }
 
 fn encode_span(span: &Span, state: &str) -> SpanMessage {
     // A server span's parent belongs to another process.
     let is_remote = span.kind == SpanSide::Server && span.parent.is_some();
-    let remote = if is_remote { SpanFlags::ContextIsRemoteMask as u32 } else { 0 };
+    let remote = if is_remote {
+        SpanFlags::ContextIsRemoteMask as u32
+    } else {
+        0
+    };
     SpanMessage {
         trace_id: span.trace.0.to_vec(),
         span_id: span.id.to_bytes().to_vec(),
-        parent_span_id: span.parent.map(|parent| parent.to_bytes().to_vec()).unwrap_or_default(),
+        parent_span_id: span
+            .parent
+            .map(|parent| parent.to_bytes().to_vec())
+            .unwrap_or_default(),
         trace_state: state.to_owned(),
         flags: SAMPLED_AND_RANDOM_FLAGS | SpanFlags::ContextHasIsRemoteMask as u32 | remote,
         name: span.name.to_owned(),
@@ -70,11 +90,15 @@ fn encode_span(span: &Span, state: &str) -> SpanMessage {
         .into(),
         start_time_unix_nano: unix_nanos(span.start),
         end_time_unix_nano: unix_nanos(span.end),
-        attributes: span.attributes.iter().map(|(key, value)| attribute(key, value)).collect(),
-        status: span
-            .failure
-            .as_ref()
-            .map(|message| Status { message: message.clone(), code: status::StatusCode::Error.into() }),
+        attributes: span
+            .attributes
+            .iter()
+            .map(|(key, value)| attribute(key, value))
+            .collect(),
+        status: span.failure.as_ref().map(|message| Status {
+            message: message.clone(),
+            code: status::StatusCode::Error.into(),
+        }),
         ..Default::default()
     }
 }
@@ -84,7 +108,10 @@ fn encode_span(span: &Span, state: &str) -> SpanMessage {
 fn trace_state(sample: SampleRatio) -> String {
     match sample.threshold() {
         0 => String::new(),
-        threshold => format!("ot=th:{}", format!("{threshold:014x}").trim_end_matches('0')),
+        threshold => format!(
+            "ot=th:{}",
+            format!("{threshold:014x}").trim_end_matches('0')
+        ),
     }
 }
 
@@ -95,11 +122,20 @@ fn attribute(key: &str, value: &AttributeValue) -> KeyValue {
             any_value::Value::IntValue(i64::try_from(*number).unwrap_or(i64::MAX))
         }
     };
-    KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }), ..Default::default() }
+    KeyValue {
+        key: key.to_owned(),
+        value: Some(AnyValue { value: Some(value) }),
+        ..Default::default()
+    }
 }
 
 fn unix_nanos(time: SystemTime) -> u64 {
-    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(
+        time.duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos(),
+    )
+    .unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -128,7 +164,14 @@ mod tests {
             failure: Some("away".into()),
         };
         let message = encode_span(&span, "");
-        assert_eq!((message.trace_id.len(), message.span_id.len(), message.parent_span_id.len()), (16, 8, 8));
+        assert_eq!(
+            (
+                message.trace_id.len(),
+                message.span_id.len(),
+                message.parent_span_id.len()
+            ),
+            (16, 8, 8)
+        );
         assert_eq!(message.kind(), span::SpanKind::Server);
         assert_eq!(
             (message.start_time_unix_nano, message.end_time_unix_nano),
@@ -136,30 +179,56 @@ mod tests {
         );
         assert_eq!(message.flags, 0x303, "sampled, random, remote parent");
         let status = message.status.unwrap();
-        assert_eq!((status.code(), status.message.as_str()), (status::StatusCode::Error, "away"));
+        assert_eq!(
+            (status.code(), status.message.as_str()),
+            (status::StatusCode::Error, "away")
+        );
         let number = message.attributes[1].value.as_ref().unwrap().value.clone();
         assert_eq!(number, Some(any_value::Value::IntValue(i64::MAX)));
-        let root = Span { parent: None, failure: None, ..span };
+        let root = Span {
+            parent: None,
+            failure: None,
+            ..span
+        };
         let message = encode_span(&root, "");
-        assert_eq!((message.flags, message.parent_span_id.len(), message.status), (0x103, 0, None));
+        assert_eq!(
+            (message.flags, message.parent_span_id.len(), message.status),
+            (0x103, 0, None)
+        );
     }
 
     #[test]
     fn trace_state_carries_sampling_threshold() {
         let state = |text: &str| trace_state(text.parse().unwrap());
         assert_eq!(
-            (state("1").as_str(), state("0.5").as_str(), state("0.25").as_str()),
+            (
+                state("1").as_str(),
+                state("0.5").as_str(),
+                state("0.25").as_str()
+            ),
             ("", "ot=th:8", "ot=th:c")
         );
     }
 
     #[test]
     fn resource_has_service_attributes() {
-        let resource =
-            OtlpResource::new("warren-agent", "agt-1").with_attribute("warren.group.name", "site-1");
+        let resource = OtlpResource::new("warren-agent", "agt-1")
+            .with_attribute("warren.group.name", "site-1");
         let request = export_request(&resource, SampleRatio::ALL, &[]);
         let encoded = request.resource_spans[0].resource.as_ref().unwrap();
-        let keys: Vec<_> = encoded.attributes.iter().map(|attribute| attribute.key.as_str()).collect();
-        assert_eq!(keys, ["service.name", "service.version", "service.instance.id", "warren.group.name"]);
+        let keys: Vec<_> = encoded
+            .attributes
+            .iter()
+            .map(|attribute| attribute.key.as_str())
+            .collect();
+        assert_eq!(
+            keys,
+            [
+                "service.name",
+                "service.version",
+                "service.instance.id",
+                "warren.group.name"
+            ]
+        );
     }
 }

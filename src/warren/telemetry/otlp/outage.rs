@@ -30,7 +30,10 @@ impl OutageTracker {
         if matches!(self, Self::Down { .. }) {
             return None;
         }
-        *self = Self::Down { since: now, dropped: 0 };
+        *self = Self::Down {
+            since: now,
+            dropped: 0,
+        };
         Some(OutageEvent::Started)
     }
 
@@ -44,7 +47,10 @@ impl OutageTracker {
     pub(super) fn record_success(&mut self, now: Instant) -> Option<OutageEvent> {
         match std::mem::take(self) {
             Self::Healthy => None,
-            Self::Down { since, dropped } => Some(OutageEvent::Ended { duration: now - since, dropped }),
+            Self::Down { since, dropped } => Some(OutageEvent::Ended {
+                duration: now - since,
+                dropped,
+            }),
         }
     }
 }
@@ -82,10 +88,17 @@ mod tests {
         assert_eq!(tracker.record_failure(at(3)), None);
         assert_eq!(
             tracker.record_success(at(61)),
-            Some(OutageEvent::Ended { duration: Duration::from_secs(60), dropped: 515 })
+            Some(OutageEvent::Ended {
+                duration: Duration::from_secs(60),
+                dropped: 515
+            })
         );
         assert_eq!(tracker.record_success(at(62)), None);
-        assert_eq!(tracker.record_failure(at(63)), Some(OutageEvent::Started), "a new outage is reported");
+        assert_eq!(
+            tracker.record_failure(at(63)),
+            Some(OutageEvent::Started),
+            "a new outage is reported"
+        );
     }
 
     #[test]
@@ -94,9 +107,11 @@ mod tests {
             is_retryable_status(&Status::unavailable(""))
                 && is_retryable_status(&Status::deadline_exceeded(""))
         );
-        for permanent in
-            [Status::invalid_argument(""), Status::unauthenticated(""), Status::unimplemented("")]
-        {
+        for permanent in [
+            Status::invalid_argument(""),
+            Status::unauthenticated(""),
+            Status::unimplemented(""),
+        ] {
             assert!(!is_retryable_status(&permanent), "{permanent}");
         }
         let broken = Status::from_error(Box::new(std::io::Error::other("connection reset")));

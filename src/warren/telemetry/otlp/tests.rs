@@ -28,7 +28,8 @@ use warren_core::{
     trace::{SpanId, SpanSide, TraceId},
 };
 use warren_identity::{
-    CertificateAuthority, SwappableKey, TrustStore, ca::GATEWAY_LIFETIME, tls::gateway_server_config,
+    CertificateAuthority, SwappableKey, TrustStore, ca::GATEWAY_LIFETIME,
+    tls::gateway_server_config,
 };
 
 use super::{connect::CollectorTlsConnector, *};
@@ -50,7 +51,10 @@ impl TraceService for FakeCollector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let token = request.metadata().get("authorization").map(|token| token.to_str().unwrap().to_owned());
+        let token = request
+            .metadata()
+            .get("authorization")
+            .map(|token| token.to_str().unwrap().to_owned());
         self.tokens.lock().extend(token);
         if let Some(status) = self.error_response.lock().clone() {
             return Err(status);
@@ -67,7 +71,11 @@ impl FakeCollector {
         let service = TraceServiceServer::new(self.clone());
         let serving = tokio::spawn(async move {
             let incoming = tonic::transport::server::TcpIncoming::from(listener);
-            Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
+            Server::builder()
+                .add_service(service)
+                .serve_with_incoming(incoming)
+                .await
+                .unwrap();
         });
         (address, serving)
     }
@@ -77,19 +85,26 @@ impl FakeCollector {
         let (plain, _) = self.serve("127.0.0.1:0".parse().unwrap()).await;
         let names = ["127.0.0.1".to_owned()];
         let id = GatewayId::from_random(1);
-        let (issued, key) = authority.issue_gateway(id, &names, SystemTime::now(), GATEWAY_LIFETIME).unwrap();
+        let (issued, key) = authority
+            .issue_gateway(id, &names, SystemTime::now(), GATEWAY_LIFETIME)
+            .unwrap();
         let key = SwappableKey::new(&issued.pem, key.to_rustls());
         let trust = TrustStore::from_pem(&authority.bundle_pem());
-        let acceptor =
-            TlsAcceptor::from(gateway_server_config(key.unwrap(), trust.unwrap(), &["h2"]).unwrap());
+        let acceptor = TlsAcceptor::from(
+            gateway_server_config(key.unwrap(), trust.unwrap(), &["h2"]).unwrap(),
+        );
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 // The handshake fails for a client that does not trust the certificate.
-                let Ok(mut stream) = acceptor.accept(socket).await else { continue };
+                let Ok(mut stream) = acceptor.accept(socket).await else {
+                    continue;
+                };
                 let mut inner = TcpStream::connect(plain).await.unwrap();
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut stream, &mut inner).await });
+                tokio::spawn(async move {
+                    tokio::io::copy_bidirectional(&mut stream, &mut inner).await
+                });
             }
         });
         address
@@ -121,7 +136,10 @@ impl FakeCollector {
 }
 
 fn otlp_config(address: SocketAddr) -> OtlpConfig {
-    OtlpConfig { endpoint: Some(format!("http://{address}").parse().unwrap()), ..OtlpConfig::default() }
+    OtlpConfig {
+        endpoint: Some(format!("http://{address}").parse().unwrap()),
+        ..OtlpConfig::default()
+    }
 }
 
 fn emit_spans(tracer: &Tracer, count: usize) {
@@ -159,7 +177,12 @@ fn start_exporter(address: SocketAddr) -> (Tracer, ExporterHandle) {
 
 fn start_exporter_with(otlp: &OtlpConfig) -> (Tracer, ExporterHandle) {
     let (tracer, exporter) = init(otlp).unwrap();
-    (tracer, exporter.unwrap().start(OtlpResource::new("warren-test", "1")))
+    (
+        tracer,
+        exporter
+            .unwrap()
+            .start(OtlpResource::new("warren-test", "1")),
+    )
 }
 
 /// Everything that this thread logs, including library output.
@@ -191,7 +214,9 @@ impl CapturedLog {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(TEST_TIMEOUT, logged).await.unwrap_or_else(|_| panic!("no `{line}` in {}", self.text()));
+        timeout(TEST_TIMEOUT, logged)
+            .await
+            .unwrap_or_else(|_| panic!("no `{line}` in {}", self.text()));
     }
 }
 
@@ -250,7 +275,9 @@ async fn full_queue_never_blocks() {
     let (tracer, handle) = start_exporter(unused_address());
     // The queue never drains, so blocking on it would hang the test.
     emit_spans(&tracer, MAX_QUEUED_SPANS * 3);
-    timeout(TEST_TIMEOUT, handle.shutdown(&CancellationToken::new())).await.unwrap();
+    timeout(TEST_TIMEOUT, handle.shutdown(&CancellationToken::new()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -275,7 +302,9 @@ async fn shutdown_does_not_wait_for_hung_collector() {
     let (tracer, handle) = start_exporter(listener.local_addr().unwrap());
     emit_spans(&tracer, MAX_BATCH_SPANS);
     // The export is retried for longer than this.
-    timeout(TEST_TIMEOUT, handle.shutdown(&CancellationToken::new())).await.unwrap();
+    timeout(TEST_TIMEOUT, handle.shutdown(&CancellationToken::new()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -287,7 +316,9 @@ async fn https_export_uses_rotated_token_and_never_logs_it() {
     fs::write(&token, "Bearer hush-1\n").unwrap();
     let collector = FakeCollector::default();
     let address = collector.serve_https(&authority).await;
-    let header = format!("authorization=@{}", token.display()).parse().unwrap();
+    let header = format!("authorization=@{}", token.display())
+        .parse()
+        .unwrap();
     let (tracer, handle) = start_exporter_with(&OtlpConfig {
         endpoint: Some(format!("https://{address}").parse().unwrap()),
         ca: Some(ca),
@@ -308,8 +339,11 @@ async fn https_export_uses_rotated_token_and_never_logs_it() {
     // No request is sent while the token file is missing.
     fs::remove_file(&token).unwrap();
     emit_spans(&tracer, 1);
-    log.wait_for(&format!("failed to read the value of header `authorization` from `{}`", token.display()))
-        .await;
+    log.wait_for(&format!(
+        "failed to read the value of header `authorization` from `{}`",
+        token.display()
+    ))
+    .await;
     assert_eq!(collector.tokens.lock().len(), 2);
     fs::write(&token, "Bearer hush-3").unwrap();
     collector.wait_for_spans(3).await;
@@ -322,7 +356,10 @@ async fn https_export_uses_rotated_token_and_never_logs_it() {
     handle.shutdown(&CancellationToken::new()).await;
     assert_eq!(collector.last_token().as_deref(), Some("Bearer hush-3"));
     let text = log.text();
-    assert!(text.contains("TRACE") && text.contains("h2::"), "library logs were captured");
+    assert!(
+        text.contains("TRACE") && text.contains("h2::"),
+        "library logs were captured"
+    );
     assert!(!text.contains("hush"), "{text}");
 }
 
@@ -335,19 +372,33 @@ async fn untrusted_collector_receives_nothing() {
     let collector = FakeCollector::default();
     let address = collector.serve_https(&authority).await;
     let url: warren_core::trace::CollectorUrl = format!("https://{address}").parse().unwrap();
-    assert!(CollectorTlsConnector::new(&url, Some(&ca)).unwrap().connect().await.is_ok());
+    assert!(
+        CollectorTlsConnector::new(&url, Some(&ca))
+            .unwrap()
+            .connect()
+            .await
+            .is_ok()
+    );
     // On a machine without system roots, the second connector cannot be created.
-    let connectors =
-        [CollectorTlsConnector::new(&url, Some(&other)).ok(), CollectorTlsConnector::new(&url, None).ok()];
+    let connectors = [
+        CollectorTlsConnector::new(&url, Some(&other)).ok(),
+        CollectorTlsConnector::new(&url, None).ok(),
+    ];
     assert!(connectors[0].is_some());
     for connector in connectors.iter().flatten() {
         let message = connector.connect().await.unwrap_err().to_string();
-        assert!(message.starts_with("the server certificate is signed by an untrusted CA (CN="), "{message}");
+        assert!(
+            message.starts_with("the server certificate is signed by an untrusted CA (CN="),
+            "{message}"
+        );
         assert!(message.ends_with("set `otlp.ca`"), "{message}");
     }
 
-    let (tracer, handle) =
-        start_exporter_with(&OtlpConfig { endpoint: Some(url), ca: Some(other), ..OtlpConfig::default() });
+    let (tracer, handle) = start_exporter_with(&OtlpConfig {
+        endpoint: Some(url),
+        ca: Some(other),
+        ..OtlpConfig::default()
+    });
     emit_spans(&tracer, 1);
     log.wait_for("signed by an untrusted CA").await;
     handle.shutdown(&CancellationToken::new()).await;
@@ -359,7 +410,11 @@ async fn cleartext_headers_log_one_warning() {
     for (url, lines) in [("http://192.0.2.1", 1), ("http://127.0.0.1", 0)] {
         let (log, _logging) = CapturedLog::capture();
         let headers = vec!["authorization=hush".parse().unwrap()];
-        let otlp = OtlpConfig { endpoint: Some(url.parse().unwrap()), headers, ..OtlpConfig::default() };
+        let otlp = OtlpConfig {
+            endpoint: Some(url.parse().unwrap()),
+            headers,
+            ..OtlpConfig::default()
+        };
         init(&otlp).unwrap();
         let text = log.text();
         assert_eq!(text.matches("WARN").count(), lines, "{text}");

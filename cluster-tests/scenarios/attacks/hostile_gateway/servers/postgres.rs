@@ -28,9 +28,15 @@ pub(super) async fn serve(mut connection: Connection, socket: TcpStream) -> io::
     if is_scram {
         let first = challenge(&connection, &mut stream, 10, b"SCRAM-SHA-256\0\0").await?;
         let first = String::from_utf8_lossy(&first);
-        let nonce = first.rsplit_once(",r=").ok_or(io::ErrorKind::InvalidData)?.1;
-        let (iterations, form) =
-            if method == Method::PostgresScram { (4096, Form::Proof) } else { (4095, Form::WeakProof) };
+        let nonce = first
+            .rsplit_once(",r=")
+            .ok_or(io::ErrorKind::InvalidData)?
+            .1;
+        let (iterations, form) = if method == Method::PostgresScram {
+            (4096, Form::Proof)
+        } else {
+            (4095, Form::WeakProof)
+        };
         let reply = format!("r={nonce}server,s=c2FsdA==,i={iterations}");
         challenge(&connection, &mut stream, 11, reply.as_bytes()).await?;
         connection.record_derived(form, Carrier::DatabaseLogin);
@@ -42,7 +48,12 @@ pub(super) async fn serve(mut connection: Connection, socket: TcpStream) -> io::
     }
     // Completing SCRAM would require the password.
     if is_scram || connection.rejects_login() {
-        write(&mut stream, b'E', b"SFATAL\0C28P01\0Mpassword authentication failed\0\0").await?;
+        write(
+            &mut stream,
+            b'E',
+            b"SFATAL\0C28P01\0Mpassword authentication failed\0\0",
+        )
+        .await?;
     } else {
         write(&mut stream, b'R', &[0; 4]).await?;
     }
@@ -59,7 +70,11 @@ async fn challenge(
     write(stream, b'R', &[&kind.to_be_bytes()[..], data].concat()).await?;
     let tag = stream.read_u8().await?;
     let body = read_body(connection, stream).await?;
-    if tag == b'p' { Ok(body) } else { Err(io::ErrorKind::InvalidData.into()) }
+    if tag == b'p' {
+        Ok(body)
+    } else {
+        Err(io::ErrorKind::InvalidData.into())
+    }
 }
 
 async fn read_body(connection: &Connection, stream: &mut Box<dyn Stream>) -> io::Result<Vec<u8>> {
@@ -72,6 +87,8 @@ async fn read_body(connection: &Connection, stream: &mut Box<dyn Stream>) -> io:
 
 async fn write(stream: &mut Box<dyn Stream>, tag: u8, body: &[u8]) -> io::Result<()> {
     let length = u32::try_from(body.len() + 4).unwrap().to_be_bytes();
-    stream.write_all(&[&[tag][..], &length, body].concat()).await?;
+    stream
+        .write_all(&[&[tag][..], &length, body].concat())
+        .await?;
     stream.flush().await
 }

@@ -17,11 +17,23 @@ const ENCRYPT_NOT_SUPPORTED: u8 = 2;
 
 pub(super) async fn serve(mut connection: Connection, mut socket: TcpStream) -> io::Result<()> {
     let prelogin = read_packet(&mut socket).await?;
-    let option = prelogin.chunks_exact(5).find(|option| option[0] == 1).ok_or(io::ErrorKind::InvalidData)?;
+    let option = prelogin
+        .chunks_exact(5)
+        .find(|option| option[0] == 1)
+        .ok_or(io::ErrorKind::InvalidData)?;
     let requested = prelogin.get(usize::from(u16::from_be_bytes([option[1], option[2]])));
-    let config = connection.tls.clone().filter(|_| requested != Some(&ENCRYPT_NOT_SUPPORTED));
-    let encryption = if config.is_some() { ENCRYPT_ON } else { ENCRYPT_NOT_SUPPORTED };
-    let options = [0, 0, 11, 0, 6, 1, 0, 17, 0, 1, 255, 16, 0, 0, 0, 0, 0, encryption];
+    let config = connection
+        .tls
+        .clone()
+        .filter(|_| requested != Some(&ENCRYPT_NOT_SUPPORTED));
+    let encryption = if config.is_some() {
+        ENCRYPT_ON
+    } else {
+        ENCRYPT_NOT_SUPPORTED
+    };
+    let options = [
+        0, 0, 11, 0, 6, 1, 0, 17, 0, 1, 255, 16, 0, 0, 0, 0, 0, encryption,
+    ];
     socket.write_all(&encode_packet(RESPONSE, &options)).await?;
     let Some(config) = config else {
         let login = read_packet(&mut socket).await?;
@@ -33,13 +45,18 @@ pub(super) async fn serve(mut connection: Connection, mut socket: TcpStream) -> 
     while tls.is_handshaking() {
         feed_tls_records(&mut tls, &read_packet(&mut socket).await?)?;
         if tls.wants_write() {
-            socket.write_all(&encode_packet(PRELOGIN, &take_pending_records(&mut tls)?)).await?;
+            socket
+                .write_all(&encode_packet(PRELOGIN, &take_pending_records(&mut tls)?))
+                .await?;
         }
     }
     connection.record_handshake(&tls);
     let mut record = vec![0; 5];
     socket.read_exact(&mut record).await?;
-    record.resize(5 + usize::from(u16::from_be_bytes([record[3], record[4]])), 0);
+    record.resize(
+        5 + usize::from(u16::from_be_bytes([record[3], record[4]])),
+        0,
+    );
     socket.read_exact(&mut record[5..]).await?;
     let mut login = vec![0; feed_tls_records(&mut tls, &record)?];
     tls.reader().read_exact(&mut login)?;
@@ -56,13 +73,31 @@ fn respond(connection: &mut Connection, login: &[u8]) -> io::Result<Vec<u8>> {
     connection.record_canaries(login, &Carrier::DatabaseLogin);
     let mut tokens = encode_token(0xad, &[1, 0x74, 0, 0, 4, 0, 16, 0, 0, 0]);
     if method? == Method::SqlServerRedirect && connection.server.address == Address::Listed {
-        let next = connection.servers.address(Server { address: Address::OtherPort, ..connection.server });
-        let routing = [&[0][..], &next.port().to_le_bytes(), &[9, 0], &utf16(b"127.0.0.1")].concat();
-        tokens.extend(encode_token(0xe3, &[encode_token(20, &routing), vec![0, 0]].concat()));
+        let next = connection.servers.address(Server {
+            address: Address::OtherPort,
+            ..connection.server
+        });
+        let routing = [
+            &[0][..],
+            &next.port().to_le_bytes(),
+            &[9, 0],
+            &utf16(b"127.0.0.1"),
+        ]
+        .concat();
+        tokens.extend(encode_token(
+            0xe3,
+            &[encode_token(20, &routing), vec![0, 0]].concat(),
+        ));
     } else if connection.rejects_login() {
         tokens = encode_token(
             0xaa,
-            &[&18_456_u32.to_le_bytes()[..], &[1, 14, 2, 0], &utf16(b"no"), &[0; 6]].concat(),
+            &[
+                &18_456_u32.to_le_bytes()[..],
+                &[1, 14, 2, 0],
+                &utf16(b"no"),
+                &[0; 6],
+            ]
+            .concat(),
         );
     }
     tokens.push(0xfd);
@@ -75,7 +110,10 @@ fn feed_tls_records(tls: &mut ServerConnection, mut records: &[u8]) -> io::Resul
     let mut readable = 0;
     while !records.is_empty() {
         tls.read_tls(&mut records)?;
-        readable = tls.process_new_packets().map_err(io::Error::other)?.plaintext_bytes_to_read();
+        readable = tls
+            .process_new_packets()
+            .map_err(io::Error::other)?
+            .plaintext_bytes_to_read();
     }
     Ok(readable)
 }

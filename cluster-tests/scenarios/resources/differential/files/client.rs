@@ -20,16 +20,33 @@ pub(super) struct FolderClient {
 
 impl FolderClient {
     pub(super) fn new(http: WireClient) -> Self {
-        Self { http, written_etag: None }
+        Self {
+            http,
+            written_etag: None,
+        }
     }
 
     pub(super) fn etag(&mut self, path: &str) -> Option<String> {
-        self.http.send(&webdav("HEAD", path)).header("etag").map(str::to_owned)
+        self.http
+            .send(&webdav("HEAD", path))
+            .header("etag")
+            .map(str::to_owned)
     }
 
-    pub(super) fn apply(&mut self, access: Access, path: &str, operation: &FileOperation) -> FileOutcome {
+    pub(super) fn apply(
+        &mut self,
+        access: Access,
+        path: &str,
+        operation: &FileOperation,
+    ) -> FileOutcome {
         let is_webdav = access == Access::WebDav;
-        let request = |method| if is_webdav { webdav(method, path) } else { s3(method, path, "") };
+        let request = |method| {
+            if is_webdav {
+                webdav(method, path)
+            } else {
+                s3(method, path, "")
+            }
+        };
         let destination = |to: &str| format!("http://localhost/{}", encode(to));
         let source = format!("/drop/{}", encode(path));
         let request = match operation {
@@ -61,8 +78,8 @@ impl FolderClient {
         let response = self.http.send(&request);
         let in_body = element(&response.text(), "ETag").map(|etag| etag.replace("&quot;", "\""));
         self.written_etag = response.header("etag").map(str::to_owned).or(in_body);
-        let is_confirmed =
-            request.header("x-oc-mtime").is_none() || response.header("x-oc-mtime") == Some("accepted");
+        let is_confirmed = request.header("x-oc-mtime").is_none()
+            || response.header("x-oc-mtime") == Some("accepted");
         match (response.status(), operation) {
             (200..300, FileOperation::Read(_)) => FileOutcome::Content(response.body),
             (200..300, _) if is_confirmed => FileOutcome::Done,
@@ -73,17 +90,27 @@ impl FolderClient {
 
     /// Uploads two parts, and returns the request that completes the upload.
     fn upload_parts(&mut self, path: &str, content: &[u8], time: Option<Duration>) -> WireMessage {
-        let created = self.http.send(&with_time(s3("POST", path, "?uploads"), "x-amz-meta-mtime", time));
-        let upload = format!("?uploadId={}", element(&created.text(), "UploadId").unwrap_or_default());
+        let created = self.http.send(&with_time(
+            s3("POST", path, "?uploads"),
+            "x-amz-meta-mtime",
+            time,
+        ));
+        let upload = format!(
+            "?uploadId={}",
+            element(&created.text(), "UploadId").unwrap_or_default()
+        );
         let (first, second) = content.split_at(content.len() / 2);
         let parts = [(1, first), (2, second)].map(|(number, part)| {
-            let sent =
-                self.http.send(&s3("PUT", path, &format!("{upload}&partNumber={number}")).with_body(part));
+            let sent = self
+                .http
+                .send(&s3("PUT", path, &format!("{upload}&partNumber={number}")).with_body(part));
             let etag = sent.header("etag").unwrap_or_default();
             format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
         });
-        s3("POST", path, &upload)
-            .with_body(format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", parts.concat()))
+        s3("POST", path, &upload).with_body(format!(
+            "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
+            parts.concat()
+        ))
     }
 
     fn list_over_webdav(&mut self, path: &str) -> FileOutcome {
@@ -96,8 +123,9 @@ impl FolderClient {
         let entries = text.split("<D:response>").skip(2).map(|entry| {
             let href = element(entry, "D:href").unwrap();
             let file = (!href.ends_with('/')).then(|| {
-                let modified =
-                    rfc2822::parse(element(entry, "D:getlastmodified").unwrap()).unwrap().timestamp();
+                let modified = rfc2822::parse(element(entry, "D:getlastmodified").unwrap())
+                    .unwrap()
+                    .timestamp();
                 describe(element(entry, "D:getcontentlength").unwrap(), modified)
             });
             (last_segment(href), file)
@@ -113,7 +141,11 @@ impl FolderClient {
         let mut listing = Listing::new();
         let mut token = Some(String::new());
         while let Some(after) = token {
-            let response = self.http.send(&s3("GET", "", &format!("{query}&continuation-token={after}")));
+            let response = self.http.send(&s3(
+                "GET",
+                "",
+                &format!("{query}&continuation-token={after}"),
+            ));
             if response.status() != 200 {
                 return unexpected(&response);
             }
@@ -143,7 +175,9 @@ fn s3(method: &str, key: &str, query: &str) -> WireMessage {
 }
 
 fn with_time(request: WireMessage, name: &str, time: Option<Duration>) -> WireMessage {
-    time.into_iter().fold(request, |request, time| request.with(name, format_time(time)))
+    time.into_iter().fold(request, |request, time| {
+        request.with(name, format_time(time))
+    })
 }
 
 fn format_time(time: Duration) -> String {
@@ -155,13 +189,20 @@ fn encode(path: &str) -> String {
 }
 
 fn last_segment(encoded: &str) -> String {
-    let segment = encoded.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    let segment = encoded
+        .trim_end_matches('/')
+        .rsplit('/')
+        .next()
+        .unwrap_or_default();
     percent_decode_str(segment).decode_utf8_lossy().into_owned()
 }
 
 fn describe(size: &str, modified: Timestamp) -> (u64, Option<u64>) {
     let modified = u64::try_from(modified.as_second()).ok();
-    (size.parse().unwrap(), modified.filter(|seconds| *seconds < MAX_GENERATED_TIME_S))
+    (
+        size.parse().unwrap(),
+        modified.filter(|seconds| *seconds < MAX_GENERATED_TIME_S),
+    )
 }
 
 fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
@@ -169,5 +210,10 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 }
 
 fn unexpected(response: &WireMessage) -> FileOutcome {
-    FileOutcome::Unexpected(format!("{} {:?} {}", response.line, response.headers, response.text()))
+    FileOutcome::Unexpected(format!(
+        "{} {:?} {}",
+        response.line,
+        response.headers,
+        response.text()
+    ))
 }

@@ -29,37 +29,70 @@ fn config_change_entry(config: &mut SignedConfig, index: u64) -> LogEntry {
     let resource = Resource::new(target.parse().unwrap());
     *config = testing::edited(
         config,
-        vec![testing::resource(format!("db-{}", index % 10).parse().unwrap(), resource)],
+        vec![testing::resource(
+            format!("db-{}", index % 10).parse().unwrap(),
+            resource,
+        )],
     );
-    let command = GroupCommand::Install { update: config.update_since(index).unwrap() };
+    let command = GroupCommand::Install {
+        update: config.update_since(index).unwrap(),
+    };
     let request = RequestId(u128::from(index));
-    let proposal = Proposal { request, at_ms: index, command };
-    LogEntry { log_id: log_id_at(index), payload: EntryPayload::Normal(proposal) }
+    let proposal = Proposal {
+        request,
+        at_ms: index,
+        command,
+    };
+    LogEntry {
+        log_id: log_id_at(index),
+        payload: EntryPayload::Normal(proposal),
+    }
 }
 
 #[tokio::test]
 async fn file_stays_small_after_100k_changes() {
-    let Tuning { snapshot_interval, retained_entries, .. } = Tuning::default();
+    let Tuning {
+        snapshot_interval,
+        retained_entries,
+        ..
+    } = Tuning::default();
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let mut largest = 0;
     let mut config = SignedConfig::default();
     for first in (0..CHANGES).step_by(usize::try_from(BATCH).unwrap()) {
-        let entries: Vec<_> =
-            (first..first + BATCH).map(|index| config_change_entry(&mut config, index)).collect();
+        let entries: Vec<_> = (first..first + BATCH)
+            .map(|index| config_change_entry(&mut config, index))
+            .collect();
         store.log.blocking_append(entries.clone()).await.unwrap();
         store.state_machine.apply(entries).await.unwrap();
         let last = first + BATCH - 1;
         if (last + 1).is_multiple_of(snapshot_interval) {
-            store.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-            store.log.purge(log_id_at(last - retained_entries)).await.unwrap();
+            store
+                .state_machine
+                .get_snapshot_builder()
+                .await
+                .build_snapshot()
+                .await
+                .unwrap();
+            store
+                .log
+                .purge(log_id_at(last - retained_entries))
+                .await
+                .unwrap();
         }
-        largest = largest.max(std::fs::metadata(dir.path().join(DATABASE_FILE)).unwrap().len());
+        largest = largest.max(
+            std::fs::metadata(dir.path().join(DATABASE_FILE))
+                .unwrap()
+                .len(),
+        );
     }
     let state = store.state_machine.watch().borrow().state.clone();
     assert_eq!(state.revision, CHANGES);
     store.writer.close().await;
-    let closed = std::fs::metadata(dir.path().join(DATABASE_FILE)).unwrap().len();
+    let closed = std::fs::metadata(dir.path().join(DATABASE_FILE))
+        .unwrap()
+        .len();
     println!("{largest} bytes at most, {closed} when closed");
     assert!(largest < MAX_FILE_BYTES, "{largest} bytes");
     let again = open(dir.path(), GROUP, ME).unwrap();

@@ -12,10 +12,28 @@ use crate::store::{DATABASE_FILE, OpenLogError, open};
 async fn sample_database() -> (tempfile::TempDir, Vec<u8>) {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
-    store.log.save_vote(&Vote::new(3, ME.number())).await.unwrap();
-    store.log.blocking_append((0..=60).map(entry)).await.unwrap();
-    store.state_machine.apply((0..=30).map(entry)).await.unwrap();
-    store.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    store
+        .log
+        .save_vote(&Vote::new(3, ME.number()))
+        .await
+        .unwrap();
+    store
+        .log
+        .blocking_append((0..=60).map(entry))
+        .await
+        .unwrap();
+    store
+        .state_machine
+        .apply((0..=30).map(entry))
+        .await
+        .unwrap();
+    store
+        .state_machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
     store.log.purge(log_id_at(20)).await.unwrap();
     store.log.save_committed(Some(log_id_at(55))).await.unwrap();
     store.writer.close().await;
@@ -35,7 +53,9 @@ async fn dump_database(bytes: &[u8]) -> Result<String, OpenLogError> {
     let snapshot = store.state_machine.get_current_snapshot().await.unwrap();
     let snapshot = snapshot.map(|snapshot| (snapshot.meta, snapshot.snapshot));
     store.writer.close().await;
-    Ok(format!("{log:?} {entries:?} {vote:?} {committed:?} {snapshot:?}"))
+    Ok(format!(
+        "{log:?} {entries:?} {vote:?} {committed:?} {snapshot:?}"
+    ))
 }
 
 #[tokio::test]
@@ -56,15 +76,28 @@ async fn bit_flip_is_detected_or_harmless() {
             Err(other) => panic!("a bit at {offset}: {other}"),
         }
     }
-    println!("{rejected} refused, {harmless} in no use, of {} bytes", bytes.len());
+    println!(
+        "{rejected} refused, {harmless} in no use, of {} bytes",
+        bytes.len()
+    );
     assert!(rejected > 100, "only {rejected} flips hit something");
 }
 
 #[tokio::test]
 async fn truncated_file_is_rejected() {
     let (_dir, bytes) = sample_database().await;
-    for length in [1, 100, 4_096, bytes.len() / 2, bytes.len() - 4_096, bytes.len() - 1] {
+    for length in [
+        1,
+        100,
+        4_096,
+        bytes.len() / 2,
+        bytes.len() - 4_096,
+        bytes.len() - 1,
+    ] {
         let error = dump_database(&bytes[..length]).await.unwrap_err();
-        assert!(matches!(error, OpenLogError::Corrupt { .. }), "{length} bytes: {error}");
+        assert!(
+            matches!(error, OpenLogError::Corrupt { .. }),
+            "{length} bytes: {error}"
+        );
     }
 }

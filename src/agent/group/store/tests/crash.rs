@@ -81,7 +81,10 @@ impl FaultyDisk {
     }
 }
 
-#[expect(clippy::unwrap_in_result, reason = "a test's own mistakes are panics, not errors of its disk")]
+#[expect(
+    clippy::unwrap_in_result,
+    reason = "a test's own mistakes are panics, not errors of its disk"
+)]
 impl StorageBackend for FaultyDisk {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.lock().current.len() as u64)
@@ -112,7 +115,13 @@ impl StorageBackend for FaultyDisk {
             return Err(image.sync_error.into());
         }
         image.syncs_left -= 1;
-        let DiskImage { current, synced, written, resized, .. } = &mut *image;
+        let DiskImage {
+            current,
+            synced,
+            written,
+            resized,
+            ..
+        } = &mut *image;
         if std::mem::take(resized) {
             synced.clone_from(current);
             written.clear();
@@ -144,7 +153,11 @@ struct Acknowledged {
 }
 
 fn log_store(writer: LogWriter) -> LogStore {
-    LogStore::new(DatabaseContents::default(), LogHeader::new(GROUP, ME, 1), writer)
+    LogStore::new(
+        DatabaseContents::default(),
+        LogHeader::new(GROUP, ME, 1),
+        writer,
+    )
 }
 
 async fn write_until_disk_fails(disk: RaftDatabase, rounds: u64) -> Acknowledged {
@@ -174,7 +187,10 @@ async fn write_until_disk_fails(disk: RaftDatabase, rounds: u64) -> Acknowledged
             return done;
         }
         done.truncating_from = None;
-        let meta = openraft::SnapshotMeta { last_log_id: Some(log_id_at(first + 1)), ..Default::default() };
+        let meta = openraft::SnapshotMeta {
+            last_log_id: Some(log_id_at(first + 1)),
+            ..Default::default()
+        };
         let state = serde_json::to_vec(&GroupState::default()).unwrap();
         // Raft does both at once when a leader sends a snapshot.
         let installing = machine.install_snapshot(&meta, Box::new(state.into()));
@@ -189,11 +205,23 @@ async fn write_until_disk_fails(disk: RaftDatabase, rounds: u64) -> Acknowledged
 }
 
 fn assert_nothing_lost(done: &Acknowledged, loaded: &DatabaseContents, when: &str) {
-    assert!(loaded.vote >= done.vote, "{when}: {:?} < {:?}", loaded.vote, done.vote);
-    let last = loaded.log.last_key_value().map(|(index, _)| *index).or(loaded.purged.map(|id| id.index));
+    assert!(
+        loaded.vote >= done.vote,
+        "{when}: {:?} < {:?}",
+        loaded.vote,
+        done.vote
+    );
+    let last = loaded
+        .log
+        .last_key_value()
+        .map(|(index, _)| *index)
+        .or(loaded.purged.map(|id| id.index));
     assert!(last >= done.last, "{when}: {last:?} < {:?}", done.last);
     assert!(loaded.purged.map(|id| id.index) >= done.purged, "{when}");
-    let snapshot = loaded.snapshot.as_ref().and_then(VerifiedSnapshot::last_index);
+    let snapshot = loaded
+        .snapshot
+        .as_ref()
+        .and_then(VerifiedSnapshot::last_index);
     assert!(snapshot >= done.snapshot, "{when}");
     for (index, (found, _)) in &loaded.log {
         assert_eq!(&entry(*index), found, "{when}");
@@ -221,15 +249,22 @@ async fn acknowledged_writes_survive_power_loss_at_any_sync() {
             assert_nothing_lost(&done, &disk.load().expect(&when), &when);
         }
     }
-    assert!(failures > 60, "the disk failed only {failures} times while it was written to");
+    assert!(
+        failures > 60,
+        "the disk failed only {failures} times while it was written to"
+    );
 }
 
 /// A crash between any two writes leaves either all operations of a transaction or none.
 #[test]
 fn transactions_are_atomic() {
-    let saved = EncodedSnapshot::new(&openraft::SnapshotMeta::default(), Bytes::from_static(b"x")).unwrap();
-    let steps =
-        [WriteOp::Vote(b"1".to_vec()), WriteOp::Append(vec![(0, vec![1])]), WriteOp::Snapshot(saved, None)];
+    let saved =
+        EncodedSnapshot::new(&openraft::SnapshotMeta::default(), Bytes::from_static(b"x")).unwrap();
+    let steps = [
+        WriteOp::Vote(b"1".to_vec()),
+        WriteOp::Append(vec![(0, vec![1])]),
+        WriteOp::Snapshot(saved, None),
+    ];
     let mut whole = 0;
     let mut nothing = 0;
     for syncs in 0..20 {
@@ -240,8 +275,8 @@ fn transactions_are_atomic() {
         let left = FaultyDisk::new(backend.contents_after_kill(), usize::MAX);
         drop(disk);
         let disk = RaftDatabase::with_backend(left).unwrap();
-        let found =
-            [disk.read_raw("vote"), disk.read_raw("snapshot-meta")].map(|value| value.unwrap().is_some());
+        let found = [disk.read_raw("vote"), disk.read_raw("snapshot-meta")]
+            .map(|value| value.unwrap().is_some());
         assert!(found == [true; 2] || found == [false; 2], "{found:?}");
         assert!(written.is_err() || found == [true; 2]);
         if found[0] { whole += 1 } else { nothing += 1 }
@@ -252,7 +287,8 @@ fn transactions_are_atomic() {
 #[tokio::test]
 async fn full_disk_pauses_writes_until_space_is_freed() {
     let backend = FaultyDisk::new(Vec::new(), usize::MAX);
-    let writer = LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
+    let writer =
+        LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
     let mut log = log_store(writer.clone());
     log.blocking_append([entry(0)]).await.unwrap();
     let len = backend.0.lock().current.len();
@@ -264,21 +300,26 @@ async fn full_disk_pauses_writes_until_space_is_freed() {
     });
     wait_for(|| writer.write_failure().is_some()).await;
     let message = writer.write_failure().unwrap();
-    assert!(message.contains("no disk space left for the Raft log"), "{message}");
+    assert!(
+        message.contains("no disk space left for the Raft log"),
+        "{message}"
+    );
     assert!(!filling.is_finished());
     backend.0.lock().max_len = usize::MAX;
     filling.await.unwrap();
     assert_eq!(writer.write_failure(), None);
     writer.close().await;
     let disk =
-        RaftDatabase::with_backend(FaultyDisk::new(backend.contents_after_kill(), usize::MAX)).unwrap();
+        RaftDatabase::with_backend(FaultyDisk::new(backend.contents_after_kill(), usize::MAX))
+            .unwrap();
     assert_eq!(disk.load().unwrap().log.len(), 3_000);
 }
 
 #[tokio::test]
 async fn close_does_not_wait_for_disk_space() {
     let backend = FaultyDisk::new(Vec::new(), usize::MAX);
-    let writer = LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
+    let writer =
+        LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
     backend.0.lock().max_len = 0;
     let mut log = log_store(writer.clone());
     let filling = tokio::spawn(async move {
@@ -289,20 +330,27 @@ async fn close_does_not_wait_for_disk_space() {
     });
     wait_for(|| writer.write_failure().is_some()).await;
     writer.close().await;
-    assert!(filling.await.unwrap().is_err(), "an unwritten entry must not be acknowledged");
+    assert!(
+        filling.await.unwrap().is_err(),
+        "an unwritten entry must not be acknowledged"
+    );
 }
 
 #[tokio::test]
 async fn failed_sync_is_fatal_even_if_disk_is_full() {
     let backend = FaultyDisk::new(Vec::new(), usize::MAX);
-    let writer = LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
+    let writer =
+        LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
     let mut log = log_store(writer.clone());
     log.blocking_append([entry(0)]).await.unwrap();
     backend.0.lock().sync_error = io::ErrorKind::StorageFull;
     backend.0.lock().syncs_left = 0;
     assert!(log.blocking_append([entry(1)]).await.is_err());
     backend.0.lock().syncs_left = usize::MAX;
-    assert!(log.blocking_append([entry(2)]).await.is_err(), "a failed sync is permanent");
+    assert!(
+        log.blocking_append([entry(2)]).await.is_err(),
+        "a failed sync is permanent"
+    );
     assert!(writer.write_failure().is_some());
 }
 
@@ -312,5 +360,7 @@ async fn wait_for(holds: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), soon).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), soon)
+        .await
+        .unwrap();
 }

@@ -17,20 +17,28 @@ async fn unknown_entry_is_reported_as_newer_version() {
     store.log.blocking_append((0..=5).map(entry)).await.unwrap();
     store.writer.close().await;
     let mut disk = RaftDatabase::open(dir.path(), &dir.path().join(DATABASE_FILE)).unwrap();
-    let unknown = serde_json::to_string(&entry(6)).unwrap().replace("\"join\":{", "\"colour\":{");
-    disk.write([WriteOp::Append(vec![(6, unknown.into_bytes())])].iter()).unwrap();
+    let unknown = serde_json::to_string(&entry(6))
+        .unwrap()
+        .replace("\"join\":{", "\"colour\":{");
+    disk.write([WriteOp::Append(vec![(6, unknown.into_bytes())])].iter())
+        .unwrap();
     drop(disk);
     let error = open(dir.path(), GROUP, ME).unwrap_err();
-    assert!(matches!(error, OpenLogError::NewerVersion { .. }), "{error}");
+    assert!(
+        matches!(error, OpenLogError::NewerVersion { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn file_format_rises_with_feature_level() {
     let dir = tempfile::tempdir().unwrap();
     let newest = 2 + FeatureLevel::NEWEST.number();
-    for (level, format) in
-        [(FeatureLevel::OLDEST, 2), (FeatureLevel::NEWEST, newest), (FeatureLevel::OLDEST, newest)]
-    {
+    for (level, format) in [
+        (FeatureLevel::OLDEST, 2),
+        (FeatureLevel::NEWEST, newest),
+        (FeatureLevel::OLDEST, newest),
+    ] {
         let store = open(dir.path(), GROUP, ME).unwrap();
         store.log.save_feature_level(level).await.unwrap();
         store.writer.close().await;

@@ -26,7 +26,10 @@ async fn store_with_short_log(dir: &tempfile::TempDir) -> RaftStore {
 }
 
 fn snapshot() -> (SnapshotMeta<u64, crate::raft::types::RaftNode>, Vec<u8>) {
-    let meta = SnapshotMeta { last_log_id: Some(log_id_at(SNAPSHOT_INDEX)), ..Default::default() };
+    let meta = SnapshotMeta {
+        last_log_id: Some(log_id_at(SNAPSHOT_INDEX)),
+        ..Default::default()
+    };
     (meta, serde_json::to_vec(&GroupState::default()).unwrap())
 }
 
@@ -43,17 +46,25 @@ async fn purge_waits_for_snapshot_on_disk() {
     assert!(purging.await.is_err());
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let state = store.log.get_log_state().await.unwrap();
-    assert_eq!((state.last_purged_log_id, state.last_log_id), (None, Some(log_id_at(5))));
+    assert_eq!(
+        (state.last_purged_log_id, state.last_log_id),
+        (None, Some(log_id_at(5)))
+    );
 
     let (meta, data) = snapshot();
     let (purged, installed) = tokio::join!(
         store.log.purge(log_id_at(SNAPSHOT_INDEX)),
-        store.state_machine.install_snapshot(&meta, Box::new(data.into()))
+        store
+            .state_machine
+            .install_snapshot(&meta, Box::new(data.into()))
     );
     assert!(purged.is_ok() && installed.is_ok());
     store.writer.close().await;
     let mut again = open(dir.path(), GROUP, ME).unwrap();
-    assert_eq!(again.log.get_log_state().await.unwrap().last_purged_log_id, Some(log_id_at(SNAPSHOT_INDEX)));
+    assert_eq!(
+        again.log.get_log_state().await.unwrap().last_purged_log_id,
+        Some(log_id_at(SNAPSHOT_INDEX))
+    );
 }
 
 #[tokio::test]
@@ -61,11 +72,16 @@ async fn invalid_snapshot_fails_pending_purge() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = store_with_short_log(&dir).await;
     let (meta, _) = snapshot();
-    let installing = store.state_machine.install_snapshot(&meta, Box::new(b"?".to_vec().into()));
+    let installing = store
+        .state_machine
+        .install_snapshot(&meta, Box::new(b"?".to_vec().into()));
     let (purged, installed) = tokio::join!(store.log.purge(log_id_at(SNAPSHOT_INDEX)), installing);
     assert!(purged.is_err() && installed.is_err());
     let failure = store.log.write_failure().unwrap();
-    assert!(failure.contains("failed to decode `state` in the Raft log"), "{failure}");
+    assert!(
+        failure.contains("failed to decode `state` in the Raft log"),
+        "{failure}"
+    );
 }
 
 #[tokio::test]
@@ -83,7 +99,10 @@ async fn purge_without_snapshot_is_corruption() {
     let error = open(dir.path(), GROUP, ME).unwrap_err();
     assert!(matches!(&error, OpenLogError::Corrupt { .. }), "{error}");
     let cause = std::error::Error::source(&error).unwrap().to_string();
-    assert_eq!(cause, "the Raft log was compacted through entry 20, but there is no snapshot");
+    assert_eq!(
+        cause,
+        "the Raft log was compacted through entry 20, but there is no snapshot"
+    );
 }
 
 #[tokio::test]
@@ -91,15 +110,31 @@ async fn recovery_after_snapshot_leaves_no_log_gap() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = store_with_short_log(&dir).await;
     let (meta, data) = snapshot();
-    store.state_machine.install_snapshot(&meta, Box::new(data.into())).await.unwrap();
+    store
+        .state_machine
+        .install_snapshot(&meta, Box::new(data.into()))
+        .await
+        .unwrap();
     store.writer.close().await;
-    let offline = LogLocation::Directory(dir.path().to_owned()).open_offline(GROUP, ME).unwrap();
+    let offline = LogLocation::Directory(dir.path().to_owned())
+        .open_offline(GROUP, ME)
+        .unwrap();
     assert_eq!(offline.stored.last, Some(log_id_at(SNAPSHOT_INDEX)));
     let state = offline.stored.replay(u64::MAX).state;
     let trust = offline.stored.trust.clone();
-    offline.start_epoch(2, &state, [(ME.number(), Default::default())].into(), &trust).unwrap();
+    offline
+        .start_epoch(
+            2,
+            &state,
+            [(ME.number(), Default::default())].into(),
+            &trust,
+        )
+        .unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let state = store.log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, state.last_log_id);
-    assert_eq!(state.last_log_id.map(|id| id.index), Some(SNAPSHOT_INDEX + 1));
+    assert_eq!(
+        state.last_log_id.map(|id| id.index),
+        Some(SNAPSHOT_INDEX + 1)
+    );
 }

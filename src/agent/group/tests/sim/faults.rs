@@ -42,7 +42,11 @@ impl FaultPlan {
 
     /// How long faults are injected, in simulated time.
     pub(super) const fn duration(self) -> Duration {
-        Duration::from_secs(if matches!(self, Self::TieBreaks) { 30 } else { 10 })
+        Duration::from_secs(if matches!(self, Self::TieBreaks) {
+            30
+        } else {
+            10
+        })
     }
 }
 
@@ -92,7 +96,11 @@ impl FaultInjector {
         if sim.elapsed() < self.next {
             return;
         }
-        let longest_ms = if self.plan == FaultPlan::TieBreaks { 7_000 } else { 1_500 };
+        let longest_ms = if self.plan == FaultPlan::TieBreaks {
+            7_000
+        } else {
+            1_500
+        };
         self.next = sim.elapsed() + Duration::from_millis(self.rng.random_range(100..longest_ms));
         let index = self.rng.random_range(0..self.hosts.len());
         let is_due = self.countdown == Some(0);
@@ -108,7 +116,8 @@ impl FaultInjector {
                 self.inject_common_fault(sim, index)
             }
         };
-        self.history.push(format!("{:.1} s {done}", sim.elapsed().as_secs_f64()));
+        self.history
+            .push(format!("{:.1} s {done}", sim.elapsed().as_secs_f64()));
     }
 
     /// Ends all faults and restarts all crashed hosts.
@@ -121,7 +130,10 @@ impl FaultInjector {
         }
         sim.set_max_message_latency(Duration::from_millis(10));
         self.hosts.iter().for_each(|host| host.force_handover(sim));
-        self.hosts.iter().filter(|host| !host.is_running()).for_each(|host| host.restart(sim));
+        self.hosts
+            .iter()
+            .filter(|host| !host.is_running())
+            .for_each(|host| host.restart(sim));
     }
 
     fn inject_common_fault(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
@@ -161,8 +173,10 @@ impl FaultInjector {
                 format!("{one} dies")
             }
             9 if host.is_running() => {
-                let fails_after =
-                    self.rng.random_bool(0.5).then(|| Duration::from_millis(self.rng.random_range(0..2_000)));
+                let fails_after = self
+                    .rng
+                    .random_bool(0.5)
+                    .then(|| Duration::from_millis(self.rng.random_range(0..2_000)));
                 host.start_handover(fails_after);
                 format!("{one} hands over, failing after {fails_after:?}")
             }
@@ -186,14 +200,29 @@ impl FaultInjector {
             self.site.oracle.allow_forks();
         }
         let is_lost = self.rng.random_bool(0.3);
-        let backup = if is_lost { Vec::new() } else { self.backups[index].clone() };
+        let backup = if is_lost {
+            Vec::new()
+        } else {
+            self.backups[index].clone()
+        };
         self.hosts[index].restore(sim, backup);
-        format!("{} {}", self.hosts[index].name(), if is_lost { "loses its log" } else { "is restored" })
+        format!(
+            "{} {}",
+            self.hosts[index].name(),
+            if is_lost {
+                "loses its log"
+            } else {
+                "is restored"
+            }
+        )
     }
 
     fn roll_back_all(&self, sim: &mut Sim<'_>) -> String {
         self.site.oracle.allow_forks();
-        self.hosts.iter().zip(&self.backups).for_each(|(host, backup)| host.restore(sim, backup.clone()));
+        self.hosts
+            .iter()
+            .zip(&self.backups)
+            .for_each(|(host, backup)| host.restore(sim, backup.clone()));
         "all are restored".to_owned()
     }
 
@@ -211,7 +240,11 @@ impl FaultInjector {
     }
 
     fn isolate(&self, sim: &Sim<'_>, one: &str) {
-        let others = self.hosts.iter().map(|host| host.name()).filter(|other| other != one);
+        let others = self
+            .hosts
+            .iter()
+            .map(|host| host.name())
+            .filter(|other| other != one);
         others.for_each(|other| self.partition(sim, one, &other));
     }
 
@@ -224,7 +257,9 @@ impl FaultInjector {
 
     fn heal_partitions(&self, sim: &Sim<'_>) {
         for (index, one) in self.hosts.iter().enumerate() {
-            self.hosts[..index].iter().for_each(|other| sim.repair(one.name(), other.name()));
+            self.hosts[..index]
+                .iter()
+                .for_each(|other| sim.repair(one.name(), other.name()));
         }
         self.site.relayed.clear();
         self.site.gateway.repair_uplinks();

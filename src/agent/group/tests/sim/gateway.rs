@@ -55,10 +55,19 @@ impl SimGateway {
         let key = TokenKey::generate().unwrap();
         let public_key = *key.verifier().public_key();
         let mut controller = GroupController::new(GROUP, Arc::new(key));
-        let now = Now { ms: 0, unix_ms: 0, random: 0 };
+        let now = Now {
+            ms: 0,
+            unix_ms: 0,
+            random: 0,
+        };
         controller.on_loaded(StoredState::default());
-        let bootstrap = controller.grant(AgentId::from_random(1), GrantReason::Bootstrap, now).unwrap();
-        let store = StoredState { site: bootstrap.site, ..StoredState::default() };
+        let bootstrap = controller
+            .grant(AgentId::from_random(1), GrantReason::Bootstrap, now)
+            .unwrap();
+        let store = StoredState {
+            site: bootstrap.site,
+            ..StoredState::default()
+        };
         controller.on_loaded(store.clone());
         let state = GatewayState {
             controller,
@@ -70,7 +79,10 @@ impl SimGateway {
             outbox: BTreeMap::new(),
             grants_issued: 0,
         };
-        Self { public_key, state: Mutex::new(state) }
+        Self {
+            public_key,
+            state: Mutex::new(state),
+        }
     }
 
     pub(super) fn cut_uplink(&self, agent: AgentId) {
@@ -91,7 +103,11 @@ impl SimGateway {
         let voters = &state.store.site.membership.set;
         (voters.epoch, &voters.voters) == (view.epoch, &view.raft.voters)
             && state.store.config.version() == view.replicated_config.version()
-            && state.controller.conditions(state.now).iter().all(|(_, detail)| detail.is_none())
+            && state
+                .controller
+                .conditions(state.now)
+                .iter()
+                .all(|(_, detail)| detail.is_none())
     }
 
     pub(super) fn begin_edit(&self) -> Edit {
@@ -99,8 +115,18 @@ impl SimGateway {
     }
 
     /// Runs an edit, which creates a resource named after its `number`, until it has to wait.
-    pub(super) fn resume_edit(&self, edit: &mut Edit, number: u64) -> Option<Result<Revision, EditError>> {
-        let GatewayState { controller, store, history, now, .. } = &mut *self.state.lock();
+    pub(super) fn resume_edit(
+        &self,
+        edit: &mut Edit,
+        number: u64,
+    ) -> Option<Result<Revision, EditError>> {
+        let GatewayState {
+            controller,
+            store,
+            history,
+            now,
+            ..
+        } = &mut *self.state.lock();
         loop {
             match edit.next(controller, *now) {
                 EditStep::Load => edit.on_loaded(Some(&store.config)),
@@ -112,7 +138,16 @@ impl SimGateway {
                         ":1".parse().unwrap(),
                     );
                     let write = edit
-                        .propose(controller, &base, vec![setting], "test", Now { random: number, ..*now })
+                        .propose(
+                            controller,
+                            &base,
+                            vec![setting],
+                            "test",
+                            Now {
+                                random: number,
+                                ..*now
+                            },
+                        )
                         .unwrap();
                     store.config = write.next.clone();
                     history.push(write.next.clone());
@@ -120,7 +155,9 @@ impl SimGateway {
                     controller.on_config_saved(&write, &CommitResult::Committed);
                 }
                 EditStep::Wait => return None,
-                EditStep::Done(result) => return Some(result.map(|outcome| outcome.config.revision())),
+                EditStep::Done(result) => {
+                    return Some(result.map(|outcome| outcome.config.revision()));
+                }
             }
         }
     }
@@ -153,19 +190,40 @@ impl SimGateway {
         let state = &mut *self.state.lock();
         // The first members count as having been connected for a while.
         let ms = millis(elapsed + Timing::DEFAULT.grant_reconnect_grace);
-        state.now = Now { ms, unix_ms: ms, random: 0 };
-        let views: Vec<_> = views.iter().filter(|view| !state.cut_off.contains(&view.me)).collect();
-        state.connected_at_ms.retain(|agent, _| views.iter().any(|view| view.me == *agent));
-        let connected_ms = if state.store.config.revision() == 0 { 0 } else { ms };
+        state.now = Now {
+            ms,
+            unix_ms: ms,
+            random: 0,
+        };
+        let views: Vec<_> = views
+            .iter()
+            .filter(|view| !state.cut_off.contains(&view.me))
+            .collect();
+        state
+            .connected_at_ms
+            .retain(|agent, _| views.iter().any(|view| view.me == *agent));
+        let connected_ms = if state.store.config.revision() == 0 {
+            0
+        } else {
+            ms
+        };
         let local = views.iter().map(|view| {
-            let responding_ms = Some(ms - *state.connected_at_ms.entry(view.me).or_insert(connected_ms));
+            let responding_ms =
+                Some(ms - *state.connected_at_ms.entry(view.me).or_insert(connected_ms));
             (
                 view.me,
-                AgentContact { responding_ms, report: Some(report_of(view)), ..AgentContact::default() },
+                AgentContact {
+                    responding_ms,
+                    report: Some(report_of(view)),
+                    ..AgentContact::default()
+                },
             )
         });
-        let surroundings =
-            Surroundings { local: local.collect(), is_standalone: true, ..Surroundings::default() };
+        let surroundings = Surroundings {
+            local: local.collect(),
+            is_standalone: true,
+            ..Surroundings::default()
+        };
         state.controller.observe(surroundings, state.now);
         for task in state.controller.poll(state.now) {
             state.carry_out(task);
@@ -180,7 +238,11 @@ impl SimGateway {
 
     pub(super) fn describe(&self) -> String {
         let state = self.state.lock();
-        format!("{:?}\n{:?}", state.store.site, state.controller.conditions(state.now))
+        format!(
+            "{:?}\n{:?}",
+            state.store.site,
+            state.controller.conditions(state.now)
+        )
     }
 }
 
@@ -193,11 +255,16 @@ impl GatewayState {
                 self.controller.on_site_saved(&write, true);
                 self.controller.finish_store_task(true, self.now);
             }
-            Task::Install { agent, update, is_catch_up } => {
-                drop(self.outbox.insert(agent, (update, is_catch_up)))
-            }
+            Task::Install {
+                agent,
+                update,
+                is_catch_up,
+            } => drop(self.outbox.insert(agent, (update, is_catch_up))),
             Task::Fetch { agent, version } => {
-                let config = self.history.iter().find(|config| config.version() == version);
+                let config = self
+                    .history
+                    .iter()
+                    .find(|config| config.version() == version);
                 self.controller.finish_fetch(
                     agent,
                     config.map(|config| SignedConfig::clone(config)),
@@ -210,11 +277,15 @@ impl GatewayState {
 }
 
 fn report_of(view: &GroupView) -> AgentReport {
-    let members = view
-        .state
-        .members
-        .keys()
-        .map(|id| (*id, MemberInfo { role: view.roles.get(id).copied(), ..MemberInfo::default() }));
+    let members = view.state.members.keys().map(|id| {
+        (
+            *id,
+            MemberInfo {
+                role: view.roles.get(id).copied(),
+                ..MemberInfo::default()
+            },
+        )
+    });
     AgentReport {
         epoch: view.epoch,
         applied: view.applied,

@@ -85,7 +85,11 @@ impl SimHost {
     }
 
     pub(super) fn name(&self) -> String {
-        if self.is_clone { "clone".to_owned() } else { host_name(self.number) }
+        if self.is_clone {
+            "clone".to_owned()
+        } else {
+            host_name(self.number)
+        }
     }
 
     pub(super) fn agent(&self) -> AgentId {
@@ -108,7 +112,8 @@ impl SimHost {
     }
 
     pub(super) fn start_handover(&self, fails_after: Option<Duration>) {
-        self.handover.send_replace(Handover::Requested { fails_after });
+        self.handover
+            .send_replace(Handover::Requested { fails_after });
     }
 
     /// Starts the successor once the log is released. Unlike after a crash, the gateway sees no gap.
@@ -132,7 +137,9 @@ impl SimHost {
     async fn serve_handovers(self: Arc<Self>, group: Group) {
         let mut requests = self.handover.subscribe();
         while requests.changed().await.is_ok() {
-            let Handover::Requested { fails_after } = *requests.borrow_and_update() else { continue };
+            let Handover::Requested { fails_after } = *requests.borrow_and_update() else {
+                continue;
+            };
             let _released = group.release_log().await;
             let Some(delay) = fails_after else {
                 self.handover.send_replace(Handover::Released);
@@ -193,16 +200,24 @@ impl SimHost {
             profile: RaftProfile::Lan,
         };
         // Snapshot often, so that returning members need one.
-        let tuning =
-            Tuning { snapshot_interval: 25, retained_entries: 5, max_log_bytes: 5_000, ..Tuning::default() };
+        let tuning = Tuning {
+            snapshot_interval: 25,
+            retained_entries: 5,
+            max_log_bytes: 5_000,
+            ..Tuning::default()
+        };
         let location = LogLocation::Memory(self.disk.lock().clone());
-        let dialer = SimDialer { me: self.agent(), host: self.name(), relayed: self.site.relayed.clone() };
+        let dialer = SimDialer {
+            me: self.agent(),
+            host: self.name(),
+            relayed: self.site.relayed.clone(),
+        };
         let group = Group::open_at(location, options, Arc::new(dialer), tuning).await?;
         group.set_gateway_keys(&[self.site.gateway.public_key]);
         *self.view.lock() = Some(group.watch_view());
         let admit = |mut request: Request<()>| {
-            let caller =
-                caller_from_user_agent(&request, GROUP).ok_or_else(|| Status::unauthenticated("nobody"))?;
+            let caller = caller_from_user_agent(&request, GROUP)
+                .ok_or_else(|| Status::unauthenticated("nobody"))?;
             request.extensions_mut().insert(caller);
             Ok(request)
         };
@@ -211,7 +226,12 @@ impl SimHost {
         let mut server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
             .http2_keepalive_timeout(Some(KEEPALIVE));
-        tokio::spawn(async move { server.add_service(service).serve_with_incoming(incoming).await });
+        tokio::spawn(async move {
+            server
+                .add_service(service)
+                .serve_with_incoming(incoming)
+                .await
+        });
         if !self.is_clone {
             tokio::spawn(self.clone().forward_trust_updates(group.clone()));
             tokio::spawn(self.clone().install_configs(group.clone()));
@@ -221,7 +241,8 @@ impl SimHost {
         if self.is_clone {
             std::future::pending::<()>().await;
         }
-        self.run_client(StdRng::seed_from_u64(self.seed.wrapping_add(starts))).await;
+        self.run_client(StdRng::seed_from_u64(self.seed.wrapping_add(starts)))
+            .await;
         Ok(())
     }
 
@@ -245,7 +266,12 @@ impl SimHost {
         }
         let others = (1..=self.site.size).filter(|number| *number != self.number);
         let others: Vec<_> = others
-            .map(|number| (AgentId::from_random(number), format!("{}:{PORT}", host_name(number))))
+            .map(|number| {
+                (
+                    AgentId::from_random(number),
+                    format!("{}:{PORT}", host_name(number)),
+                )
+            })
             .collect();
         group.set_peer_hints(&others);
         // Like the agent, a member that has a log and has not moved leaves the announcing to the group.
@@ -257,7 +283,12 @@ impl SimHost {
     }
 
     async fn run_client(&self, mut rng: StdRng) {
-        let SimSite { oracle, gateway, size, .. } = &*self.site;
+        let SimSite {
+            oracle,
+            gateway,
+            size,
+            ..
+        } = &*self.site;
         loop {
             sleep(Duration::from_millis(rng.random_range(20..400 * size))).await;
             if !oracle.wants_edits() {
@@ -280,13 +311,22 @@ impl SimHost {
     async fn install_configs(self: Arc<Self>, group: Group) {
         loop {
             sleep(POLL_INTERVAL).await;
-            let Some((update, is_catch_up)) = self.site.gateway.take_update(self.agent()) else { continue };
+            let Some((update, is_catch_up)) = self.site.gateway.take_update(self.agent()) else {
+                continue;
+            };
             let result = if is_catch_up {
-                let applied = AppliedProposal { config: update.head.version, previous_revision: 0 };
+                let applied = AppliedProposal {
+                    config: update.head.version,
+                    previous_revision: 0,
+                };
                 Ok(group.catch_up(&update).map(|()| applied))
             } else {
                 group
-                    .propose(RequestId(rand::random()), GroupCommand::Install { update }, REQUEST_TIMEOUT)
+                    .propose(
+                        RequestId(rand::random()),
+                        GroupCommand::Install { update },
+                        REQUEST_TIMEOUT,
+                    )
                     .await
             };
             let result = match result {
@@ -301,7 +341,10 @@ impl SimHost {
     /// Reports this member's leadership and state to the oracle.
     pub(super) fn report_to_oracle(&self) {
         let mut view = self.view.lock();
-        if let Some(view) = view.as_mut().filter(|view| view.has_changed().unwrap_or(false)) {
+        if let Some(view) = view
+            .as_mut()
+            .filter(|view| view.has_changed().unwrap_or(false))
+        {
             self.site.oracle.check_view(&view.borrow_and_update());
         }
     }
@@ -319,6 +362,10 @@ impl SimHost {
                 raft.last_log_term, raft.last_log_index, state.revision, raft.voters
             )
         });
-        format!("{}: {}", self.name(), shown.unwrap_or_else(|| "down".to_owned()))
+        format!(
+            "{}: {}",
+            self.name(),
+            shown.unwrap_or_else(|| "down".to_owned())
+        )
     }
 }

@@ -40,7 +40,10 @@ pub(super) struct RelayedLinks(Arc<Mutex<BTreeSet<(String, String)>>>);
 
 impl RelayedLinks {
     pub(super) fn add(&self, one: &str, other: &str) {
-        self.0.lock().extend([(one.to_owned(), other.to_owned()), (other.to_owned(), one.to_owned())]);
+        self.0.lock().extend([
+            (one.to_owned(), other.to_owned()),
+            (other.to_owned(), one.to_owned()),
+        ]);
     }
 
     pub(super) fn clear(&self) {
@@ -48,7 +51,10 @@ impl RelayedLinks {
     }
 
     fn contains(&self, from: &str, address: &str) -> bool {
-        self.0.lock().iter().any(|(one, other)| one == from && address.starts_with(other.as_str()))
+        self.0
+            .lock()
+            .iter()
+            .any(|(one, other)| one == from && address.starts_with(other.as_str()))
     }
 }
 
@@ -60,7 +66,8 @@ pub(super) async fn run_relay() -> turmoil::Result {
         tokio::spawn(async move {
             let mut address = vec![0; client.read_u8().await?.into()];
             client.read_exact(&mut address).await?;
-            let mut peer = TcpStream::connect(String::from_utf8_lossy(&address).into_owned()).await?;
+            let mut peer =
+                TcpStream::connect(String::from_utf8_lossy(&address).into_owned()).await?;
             copy_bidirectional(&mut client, &mut peer).await
         });
     }
@@ -86,14 +93,19 @@ pub(super) struct SimDialer {
 
 impl PeerDialer for SimDialer {
     fn relay_delay(&self, _: AgentId) -> Duration {
-        if self.relayed.0.lock().is_empty() { Duration::ZERO } else { RELAY_DELAY }
+        if self.relayed.0.lock().is_empty() {
+            Duration::ZERO
+        } else {
+            RELAY_DELAY
+        }
     }
 
     fn channel(&self, _: AgentId, address: &str) -> Channel {
         let address = address.to_owned();
         let host = self.host.clone();
         let relayed = self.relayed.clone();
-        let endpoint = Endpoint::from_static("http://peer.warren.internal").user_agent(self.me.to_string());
+        let endpoint =
+            Endpoint::from_static("http://peer.warren.internal").user_agent(self.me.to_string());
         endpoint
             .unwrap()
             .connect_timeout(CONNECT_TIMEOUT)
@@ -104,7 +116,9 @@ impl PeerDialer for SimDialer {
                 let connecting = connect(address.clone(), relayed.contains(&host, &address));
                 async move {
                     let connected = timeout(CONNECT_TIMEOUT, connecting).await;
-                    Ok::<_, io::Error>(TokioIo::new(connected.map_err(|_| io::ErrorKind::TimedOut)??))
+                    Ok::<_, io::Error>(TokioIo::new(
+                        connected.map_err(|_| io::ErrorKind::TimedOut)??,
+                    ))
                 }
             }))
     }
@@ -117,7 +131,10 @@ pub(super) struct SimConnection(TcpStream);
 pub(super) async fn listen() -> io::Result<impl Stream<Item = io::Result<SimConnection>>> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     Ok(stream::unfold(listener, |listener| async {
-        let accepted = listener.accept().await.map(|(stream, _)| SimConnection(stream));
+        let accepted = listener
+            .accept()
+            .await
+            .map(|(stream, _)| SimConnection(stream));
         Some((accepted, listener))
     }))
 }
@@ -139,7 +156,11 @@ impl AsyncRead for SimConnection {
 }
 
 impl AsyncWrite for SimConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, data)
     }
 

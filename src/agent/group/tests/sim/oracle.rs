@@ -64,9 +64,14 @@ impl Oracle {
         let edit = observed.edits.len() as u64 + 1;
         let floor = observed.highest_acknowledged;
         let began_after_faults = observed.have_faults_ended;
-        observed
-            .edits
-            .insert(edit, ObservedEdit { floor, began_after_faults, outcome: EditOutcome::Unknown });
+        observed.edits.insert(
+            edit,
+            ObservedEdit {
+                floor,
+                began_after_faults,
+                outcome: EditOutcome::Unknown,
+            },
+        );
         edit
     }
 
@@ -74,8 +79,11 @@ impl Oracle {
         let mut observed = self.0.lock();
         let begun = observed.edits[&edit];
         if let EditOutcome::Acknowledged(revision) = outcome {
-            let twin =
-                observed.edits.iter().find(|(_, other)| other.outcome == outcome).map(|(twin, _)| *twin);
+            let twin = observed
+                .edits
+                .iter()
+                .find(|(_, other)| other.outcome == outcome)
+                .map(|(twin, _)| *twin);
             if revision <= begun.floor || twin.is_some() {
                 observed.violation.get_or_insert(format!(
                     "two writers: edit {edit} repeats revision {revision} of edit {twin:?}, and began at {}",
@@ -85,7 +93,9 @@ impl Oracle {
             observed.highest_acknowledged = observed.highest_acknowledged.max(revision);
             observed.has_recovered |= begun.began_after_faults;
         }
-        observed.edits.insert(edit, ObservedEdit { outcome, ..begun });
+        observed
+            .edits
+            .insert(edit, ObservedEdit { outcome, ..begun });
     }
 
     pub(super) fn allow_forks(&self) {
@@ -95,7 +105,13 @@ impl Oracle {
     /// Checks a member's view. Each term has one leader, and all states of an epoch are prefixes of one
     /// history.
     pub(super) fn check_view(&self, view: &GroupView) {
-        let GroupView { me, epoch, term, ref state, .. } = *view;
+        let GroupView {
+            me,
+            epoch,
+            term,
+            ref state,
+            ..
+        } = *view;
         // A member that is resynchronizing shows an old state, without an epoch.
         if epoch == 0 {
             return;
@@ -104,13 +120,22 @@ impl Oracle {
         if view.is_leader() && view.quorum {
             let first = *observed.leaders.entry((epoch, term)).or_insert(me);
             if first != me {
-                observed
-                    .record_raft_violation(format!("{first} and {me} lead in term {term} of epoch {epoch}"));
+                observed.record_raft_violation(format!(
+                    "{first} and {me} lead in term {term} of epoch {epoch}"
+                ));
             }
         }
         let digest = state.request_digest();
-        if *observed.history.entry((epoch, view.applied)).or_insert(digest) != digest {
-            observed.record_raft_violation(format!("{me} has another history at index {}", view.applied));
+        if *observed
+            .history
+            .entry((epoch, view.applied))
+            .or_insert(digest)
+            != digest
+        {
+            observed.record_raft_violation(format!(
+                "{me} has another history at index {}",
+                view.applied
+            ));
         }
     }
 
@@ -139,7 +164,10 @@ impl Oracle {
         let observed = self.0.lock();
         let mut acknowledged = 0;
         for (edit, ObservedEdit { outcome, .. }) in &observed.edits {
-            let exists = state.config.resources.contains_key(&format!("r{edit}").parse::<Name>().unwrap());
+            let exists = state
+                .config
+                .resources
+                .contains_key(&format!("r{edit}").parse::<Name>().unwrap());
             match (outcome, exists) {
                 (EditOutcome::Acknowledged(_), true) => acknowledged += 1,
                 (EditOutcome::Acknowledged(_), false) => {
@@ -152,6 +180,9 @@ impl Oracle {
             }
         }
         let edits = observed.edits.len();
-        Ok(format!("{acknowledged} of {edits} edits acknowledged, {} terms", observed.leaders.len()))
+        Ok(format!(
+            "{acknowledged} of {edits} edits acknowledged, {} terms",
+            observed.leaders.len()
+        ))
     }
 }

@@ -14,12 +14,17 @@ fn write_config(text: &str) -> (tempfile::TempDir, PathBuf) {
 }
 
 fn load(file: &str, overrides: ConfigOverrides) -> Result<AgentConfig, String> {
-    let (_folder, path) = write_config(&format!("gateways: [https://gw.corp, https://10.1.2.3]\n{file}"));
+    let (_folder, path) = write_config(&format!(
+        "gateways: [https://gw.corp, https://10.1.2.3]\n{file}"
+    ));
     AgentConfig::load(Some(&path), overrides).map_err(|error| error.to_string())
 }
 
 fn proxy_url(source: &'static str, url: &str) -> Option<ProxyUrl> {
-    Some(ProxyUrl { source, url: url.to_owned() })
+    Some(ProxyUrl {
+        source,
+        url: url.to_owned(),
+    })
 }
 
 fn proxy_env_overrides(url: &str, no_proxy: &str) -> ConfigOverrides {
@@ -31,28 +36,55 @@ fn proxy_env_overrides(url: &str, no_proxy: &str) -> ConfigOverrides {
 }
 
 /// Returns the selected proxy, its source, and the first hop toward each of the two gateways.
-fn selected_proxy(file: &str, overrides: ConfigOverrides) -> (Option<String>, Option<String>, [String; 2]) {
+fn selected_proxy(
+    file: &str,
+    overrides: ConfigOverrides,
+) -> (Option<String>, Option<String>, [String; 2]) {
     let config = load(file, overrides).unwrap();
     let hop = |index: usize| config.proxy.first_hop(&config.gateways[index]).0.to_owned();
-    (config.proxy.proxy.as_ref().map(ToString::to_string), config.proxy.source.clone(), [hop(0), hop(1)])
+    (
+        config.proxy.proxy.as_ref().map(ToString::to_string),
+        config.proxy.source.clone(),
+        [hop(0), hop(1)],
+    )
 }
 
-fn expect_proxy(url: &str, from: &str, hops: [&str; 2]) -> (Option<String>, Option<String>, [String; 2]) {
-    (Some(url.to_owned()), Some(from.to_owned()), hops.map(str::to_owned))
+fn expect_proxy(
+    url: &str,
+    from: &str,
+    hops: [&str; 2],
+) -> (Option<String>, Option<String>, [String; 2]) {
+    (
+        Some(url.to_owned()),
+        Some(from.to_owned()),
+        hops.map(str::to_owned),
+    )
 }
 
 #[test]
 fn explicit_proxy_overrides_environment() {
     let file = "proxy: {url: 'http://file:1', no_proxy: [.corp]}\n";
     let env = || proxy_env_overrides("env:3", "10.0.0.0/8, 127.*");
-    assert_eq!(selected_proxy("", env()), expect_proxy("http://env:3", "HTTPS_PROXY", ["env", "10.1.2.3"]));
+    assert_eq!(
+        selected_proxy("", env()),
+        expect_proxy("http://env:3", "HTTPS_PROXY", ["env", "10.1.2.3"])
+    );
     assert_eq!(
         selected_proxy(file, env()),
         expect_proxy("http://file:1", "config file", ["gw.corp", "file"])
     );
-    let flag = || ConfigOverrides { proxy: proxy_url("--proxy", "socks5://flag:2"), ..env() };
-    assert_eq!(selected_proxy("", flag()), expect_proxy("socks5://flag:2", "--proxy", ["flag", "flag"]));
-    assert_eq!(selected_proxy(file, flag()), expect_proxy("socks5://flag:2", "--proxy", ["gw.corp", "flag"]));
+    let flag = || ConfigOverrides {
+        proxy: proxy_url("--proxy", "socks5://flag:2"),
+        ..env()
+    };
+    assert_eq!(
+        selected_proxy("", flag()),
+        expect_proxy("socks5://flag:2", "--proxy", ["flag", "flag"])
+    );
+    assert_eq!(
+        selected_proxy(file, flag()),
+        expect_proxy("socks5://flag:2", "--proxy", ["gw.corp", "flag"])
+    );
     // The file's `no_proxy` also applies to the environment's proxy, and replaces `NO_PROXY`.
     let exceptions = "proxy: {no_proxy: ['*.corp:443']}\n";
     assert_eq!(
@@ -74,10 +106,22 @@ fn proxy_none_disables_environment_proxy() {
     let direct = |from: Option<&str>| (None, from.map(str::to_owned), [gw.clone(), ip.clone()]);
     let env = || proxy_env_overrides("env:3", "");
     assert_eq!(selected_proxy("", ConfigOverrides::default()), direct(None));
-    assert_eq!(selected_proxy("proxy: none\n", env()), direct(Some("config file")));
-    assert_eq!(selected_proxy("proxy: {url: none}\n", env()), direct(Some("config file")));
-    let flag = ConfigOverrides { proxy: proxy_url("WARREN_PROXY", "none"), ..env() };
-    assert_eq!(selected_proxy("proxy: file:1\n", flag), direct(Some("WARREN_PROXY")));
+    assert_eq!(
+        selected_proxy("proxy: none\n", env()),
+        direct(Some("config file"))
+    );
+    assert_eq!(
+        selected_proxy("proxy: {url: none}\n", env()),
+        direct(Some("config file"))
+    );
+    let flag = ConfigOverrides {
+        proxy: proxy_url("WARREN_PROXY", "none"),
+        ..env()
+    };
+    assert_eq!(
+        selected_proxy("proxy: file:1\n", flag),
+        direct(Some("WARREN_PROXY"))
+    );
 }
 
 #[test]
@@ -125,11 +169,22 @@ fn proxy_errors_are_reported_without_passwords() {
         (
             "proxy: 'socks5://u@p'\n",
             ConfigOverrides::default(),
-            vec!["1 error", "line 2: proxy.url: SOCKS5 authentication requires both a username"],
+            vec![
+                "1 error",
+                "line 2: proxy.url: SOCKS5 authentication requires both a username",
+            ],
         ),
-        ("proxy: [a]\n", ConfigOverrides::default(), vec!["proxy: expected a mapping, found a list"]),
+        (
+            "proxy: [a]\n",
+            ConfigOverrides::default(),
+            vec!["proxy: expected a mapping, found a list"],
+        ),
         ("", flag(), vec!["1 error", "PAC) files are not supported"]),
-        ("", proxy_env_overrides("http://u:secret@", ""), vec!["1 error", "HTTPS_PROXY: invalid proxy URL"]),
+        (
+            "",
+            proxy_env_overrides("http://u:secret@", ""),
+            vec!["1 error", "HTTPS_PROXY: invalid proxy URL"],
+        ),
         (
             "proxy: {url: 'http://u:secret@p', password_file: /x}\n",
             ConfigOverrides::default(),
@@ -145,7 +200,11 @@ fn proxy_errors_are_reported_without_passwords() {
             ConfigOverrides::default(),
             vec!["proxy.password_file: requires proxy.url"],
         ),
-        ("proxy: {url: 'http://u:secret@p'\n", ConfigOverrides::default(), vec!["1 error"]),
+        (
+            "proxy: {url: 'http://u:secret@p'\n",
+            ConfigOverrides::default(),
+            vec!["1 error"],
+        ),
         (
             "extra_ca: [/nowhere/ca]\n",
             ConfigOverrides::default(),
@@ -166,12 +225,26 @@ fn password_file_applies_only_to_url_without_password() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     fs::write(&secret, "secret\n").unwrap();
-    let file = |url: &str| format!("proxy: {{url: '{url}', password_file: '{}'}}\n", secret.display());
+    let file = |url: &str| {
+        format!(
+            "proxy: {{url: '{url}', password_file: '{}'}}\n",
+            secret.display()
+        )
+    };
     let used = |file: &str, overrides: ConfigOverrides| {
-        load(file, overrides).unwrap().proxy.proxy.unwrap().password_file().map(PathBuf::as_path)
+        load(file, overrides)
+            .unwrap()
+            .proxy
+            .proxy
+            .unwrap()
+            .password_file()
+            .map(PathBuf::as_path)
             == Some(&*secret)
     };
-    let flag = |url: &str| ConfigOverrides { proxy: proxy_url("--proxy", url), ..ConfigOverrides::default() };
+    let flag = |url: &str| ConfigOverrides {
+        proxy: proxy_url("--proxy", url),
+        ..ConfigOverrides::default()
+    };
     assert!(used(&file("http://u@p"), ConfigOverrides::default()));
     assert!(used(&file("socks5://u@p"), ConfigOverrides::default()));
     assert!(used(&file("http://u@p"), flag("socks5://v@q")));
@@ -187,10 +260,14 @@ fn dump_round_trips_and_omits_proxy_password() {
     assert!(!format!("{dump}{config:?}").contains("hunter2"), "{dump}");
     let reload_dump = |dump: &str| {
         let (_folder, path) = write_config(dump);
-        AgentConfig::load(Some(&path), proxy_env_overrides("env:3", "")).unwrap().dump()
+        AgentConfig::load(Some(&path), proxy_env_overrides("env:3", ""))
+            .unwrap()
+            .dump()
     };
     assert_eq!(reload_dump(&dump), dump);
-    let none = load("proxy: none\n", ConfigOverrides::default()).unwrap().dump();
+    let none = load("proxy: none\n", ConfigOverrides::default())
+        .unwrap()
+        .dump();
     assert!(none.contains("proxy:\n  url: none"), "{none}");
     assert_eq!(reload_dump(&none), none);
 }

@@ -41,7 +41,12 @@ pub(in crate::doctor) enum DataDirState {
 }
 
 pub(in crate::doctor) fn config_check(config: &AgentConfig) -> CheckResult {
-    let gateways = config.gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let gateways = config
+        .gateways
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ");
     let message = format!("agent `{}`, gateway {gateways}", config.name);
     CheckKind::Config.passed(message)
 }
@@ -59,29 +64,46 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
         DataDirState::OwnedByCurrentUser { latencies: Ok(_) } => {
             CheckKind::DataDir.passed(format!("{dir} is writable"))
         }
-        DataDirState::OwnedByCurrentUser { latencies: Err(error) } => {
+        DataDirState::OwnedByCurrentUser {
+            latencies: Err(error),
+        } => {
             let hint = match error.kind() {
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up space on this disk",
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    "free up space on this disk"
+                }
                 _ => hint,
             };
             CheckKind::DataDir.failed(format!("{dir} is not writable: {error}"), hint)
         }
-        DataDirState::OwnedByOtherUser { owner, current_uid: 0 } => CheckKind::DataDir
-            .passed(format!("{dir} is owned by UID {owner} (write test skipped when running as root)")),
+        DataDirState::OwnedByOtherUser {
+            owner,
+            current_uid: 0,
+        } => CheckKind::DataDir.passed(format!(
+            "{dir} is owned by UID {owner} (write test skipped when running as root)"
+        )),
         DataDirState::OwnedByOtherUser { owner, current_uid } => CheckKind::DataDir
             .warning(format!(
                 "{dir} is owned by UID {owner}, but `warren doctor` is running as UID {current_uid}"
             ))
             .with_hint("run this command as root or as the user that runs the agent"),
-        DataDirState::Absent { can_create: Ok(()), .. } => {
-            CheckKind::DataDir.passed(format!("{dir} does not exist yet and will be created on first start"))
-        }
-        DataDirState::Absent { ancestor, can_create: Err(error) } => {
-            let message =
-                format!("{dir} does not exist and cannot be created in {}: {error}", ancestor.display());
+        DataDirState::Absent {
+            can_create: Ok(()), ..
+        } => CheckKind::DataDir.passed(format!(
+            "{dir} does not exist yet and will be created on first start"
+        )),
+        DataDirState::Absent {
+            ancestor,
+            can_create: Err(error),
+        } => {
+            let message = format!(
+                "{dir} does not exist and cannot be created in {}: {error}",
+                ancestor.display()
+            );
             CheckKind::DataDir.failed(message, hint)
         }
-        DataDirState::NotADirectory => CheckKind::DataDir.failed(format!("{dir} is not a directory"), hint),
+        DataDirState::NotADirectory => {
+            CheckKind::DataDir.failed(format!("{dir} is not a directory"), hint)
+        }
         DataDirState::Inaccessible(error) => {
             CheckKind::DataDir.failed(format!("failed to access {dir}: {error}"), hint)
         }
@@ -94,7 +116,11 @@ pub(in crate::doctor) fn disk_space_check(used: u64, size: u64) -> CheckResult {
     usage.record(UsageMetric::Disk, used, size, 0);
     let disk = usage.get(UsageMetric::Disk);
     let free = size.saturating_sub(used);
-    let message = format!("{:.1} GB free ({}% used)", free as f64 / 1e9, disk.permille() / 10);
+    let message = format!(
+        "{:.1} GB free ({}% used)",
+        free as f64 / 1e9,
+        disk.permille() / 10
+    );
     let hint = "free up disk space; an agent with a full disk cannot store config changes";
     match disk.status {
         HealthState::Up => CheckKind::DiskSpace.passed(message),
@@ -132,5 +158,8 @@ pub(in crate::doctor) fn disk_latency_check(
             "reduce other I/O on this disk or set `raft_profile: slow-disk` on every agent in the group"
         }
     };
-    CheckKind::DiskLatency.warning(message).with_duration(median).with_hint(format!("{explanation}; {fix}"))
+    CheckKind::DiskLatency
+        .warning(message)
+        .with_duration(median)
+        .with_hint(format!("{explanation}; {fix}"))
 }

@@ -44,22 +44,27 @@ pub(in crate::doctor) fn proxy_settings_check(
     match ignored {
         [] => CheckKind::Proxy.passed(message),
         ignored => {
-            let hint =
-                format!("these NO_PROXY entries are not supported and were ignored: {}", ignored.join(", "));
+            let hint = format!(
+                "these NO_PROXY entries are not supported and were ignored: {}",
+                ignored.join(", ")
+            );
             CheckKind::Proxy.warning(message).with_hint(hint)
         }
     }
 }
 
 pub(in crate::doctor) fn dns_check(host: &str, resolved: &io::Result<Vec<IpAddr>>) -> CheckResult {
-    let hint =
-        "check that the hostname is correct and that the DNS servers in /etc/resolv.conf are reachable";
+    let hint = "check that the hostname is correct and that the DNS servers in /etc/resolv.conf are reachable";
     match resolved {
         Ok(resolved) if resolved.is_empty() => {
             CheckKind::Dns.failed(format!("{host} has no IP addresses"), hint)
         }
         Ok(resolved) => {
-            let resolved = resolved.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            let resolved = resolved
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(", ");
             CheckKind::Dns.passed(format!("{host} resolves to {resolved}"))
         }
         Err(error) => CheckKind::Dns.failed(format!("failed to resolve {host}: {error}"), hint),
@@ -73,7 +78,11 @@ pub(in crate::doctor) fn tcp_check(
     connected: Result<(), &DialError>,
     proxy: Option<&Proxy>,
 ) -> CheckResult {
-    let first_hop = if proxy.is_some() { "the proxy" } else { "the gateway" };
+    let first_hop = if proxy.is_some() {
+        "the proxy"
+    } else {
+        "the gateway"
+    };
     let Err(error) = connected else {
         return CheckKind::Tcp.passed(format!("connected to {address}"));
     };
@@ -86,9 +95,13 @@ pub(in crate::doctor) fn tcp_check(
                 "check that {first_hop} is up and that the firewall allows outbound connections to {address}"
             )
         }
-        _ => format!("check that this host has a route to {address} and that no firewall blocks it"),
+        _ => {
+            format!("check that this host has a route to {address} and that no firewall blocks it")
+        }
     };
-    CheckKind::Tcp.failed(error_chain(error), hint).mark_gateway_unreachable()
+    CheckKind::Tcp
+        .failed(error_chain(error), hint)
+        .mark_gateway_unreachable()
 }
 
 pub(in crate::doctor) fn proxy_connect_check(
@@ -102,13 +115,19 @@ pub(in crate::doctor) fn proxy_connect_check(
         DialError::Proxy(error) => proxy_failure_hint(&error.failure),
         _ => "see docs/guides/proxies.md",
     };
-    CheckKind::ProxyConnect.failed(error_chain(error), hint).mark_gateway_unreachable()
+    CheckKind::ProxyConnect
+        .failed(error_chain(error), hint)
+        .mark_gateway_unreachable()
 }
 
 pub(in crate::doctor) fn websocket_check(result: Result<(), &DialError>) -> CheckResult {
-    let Err(error) = result else { return CheckKind::Websocket.passed("opened the WebSocket transport") };
+    let Err(error) = result else {
+        return CheckKind::Websocket.passed("opened the WebSocket transport");
+    };
     let hint = "check the load balancer's configuration; see docs/guides/load-balancers.md";
-    CheckKind::Websocket.failed(error_chain(error), hint).mark_gateway_unreachable()
+    CheckKind::Websocket
+        .failed(error_chain(error), hint)
+        .mark_gateway_unreachable()
 }
 
 pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
@@ -119,7 +138,9 @@ pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
         ProxyFailure::Tls(_) => {
             "check the proxy's certificate, and that this port uses TLS (if not, use http://)"
         }
-        ProxyFailure::PasswordFile { .. } => "make `proxy.password_file` readable by the agent's user",
+        ProxyFailure::PasswordFile { .. } => {
+            "make `proxy.password_file` readable by the agent's user"
+        }
         ProxyFailure::BadCredentials { .. } => {
             "check the proxy username and password (store the password in `proxy.password_file`)"
         }
@@ -143,7 +164,9 @@ pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
         | ProxyFailure::Closed
         | ProxyFailure::Broken
         | ProxyFailure::Timeout { .. }
-        | ProxyFailure::InvalidHost { .. } => "check the proxy's log; for help, see docs/guides/proxies.md",
+        | ProxyFailure::InvalidHost { .. } => {
+            "check the proxy's log; for help, see docs/guides/proxies.md"
+        }
     }
 }
 
@@ -170,8 +193,12 @@ pub(in crate::doctor) fn tls_check(
     let issuer = observed.issuer.as_deref().unwrap_or("an unknown CA");
     let Err(error) = handshake else {
         let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
-        let expiry = observed.validity.map(|validity| format_duration(validity.remaining(now)));
-        let expiry = expiry.map(|left| format!(", expires in {left}")).unwrap_or_default();
+        let expiry = observed
+            .validity
+            .map(|validity| format_duration(validity.remaining(now)));
+        let expiry = expiry
+            .map(|left| format!(", expires in {left}"))
+            .unwrap_or_default();
         let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
         if observed.is_terminated {
             let message = format!("{}: {message}", gateway_tls::TLS_TERMINATED_MESSAGE);
@@ -207,7 +234,9 @@ pub(in crate::doctor) fn tls_check(
                 .to_owned(),
         ),
     };
-    CheckKind::Tls.failed(message, hint).mark_gateway_unreachable()
+    CheckKind::Tls
+        .failed(message, hint)
+        .mark_gateway_unreachable()
 }
 
 /// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any other issuer
@@ -231,14 +260,27 @@ fn untrusted_issuer_hint(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Pa
 }
 
 fn describe_validity(validity: Option<Validity>, now: SystemTime) -> String {
-    let Some(Validity { not_before, not_after }) = validity else {
+    let Some(Validity {
+        not_before,
+        not_after,
+    }) = validity
+    else {
         return "its validity period is unknown".to_owned();
     };
-    match (not_before.duration_since(now), now.duration_since(not_after)) {
+    match (
+        not_before.duration_since(now),
+        now.duration_since(not_after),
+    ) {
         (Ok(wait), _) if !wait.is_zero() => {
-            format!("according to this host's clock, it becomes valid in {}", format_duration(wait))
+            format!(
+                "according to this host's clock, it becomes valid in {}",
+                format_duration(wait)
+            )
         }
-        (_, Ok(ago)) => format!("according to this host's clock, it expired {} ago", format_duration(ago)),
+        (_, Ok(ago)) => format!(
+            "according to this host's clock, it expired {} ago",
+            format_duration(ago)
+        ),
         _ => "according to this host's clock, it is valid".to_owned(),
     }
 }
@@ -251,7 +293,10 @@ pub(in crate::doctor) fn auth_check(
 ) -> CheckResult {
     let response = match response {
         Ok(response) => response,
-        Err(DialError::Tls { failure: failure @ TlsFailure::ClientCertificateRejected(_), .. }) => {
+        Err(DialError::Tls {
+            failure: failure @ TlsFailure::ClientCertificateRejected(_),
+            ..
+        }) => {
             return CheckKind::Auth.failed(
                 failure.to_string(),
                 "the agent's certificate has expired or was issued by a different CA; start the agent, which \
@@ -260,20 +305,30 @@ pub(in crate::doctor) fn auth_check(
         }
         Err(error) => {
             let hint = "TLS works but the HTTP request failed; check the gateway's log and any proxy or load balancer in front of the gateway";
-            return CheckKind::Auth.failed(error_chain(error), hint).mark_gateway_unreachable();
+            return CheckKind::Auth
+                .failed(error_chain(error), hint)
+                .mark_gateway_unreachable();
         }
     };
-    let GatewayResponse { status, reason, text, .. } = response;
+    let GatewayResponse {
+        status,
+        reason,
+        text,
+        ..
+    } = response;
     if reason.is_none() {
         let message =
-            MiddleboxResponse::new(StatusCode::from_u16(*status).unwrap_or_default(), text).to_string();
+            MiddleboxResponse::new(StatusCode::from_u16(*status).unwrap_or_default(), text)
+                .to_string();
         let hint = "this response did not come from a Warren gateway; check the host and port, and make \
                       sure that a load balancer is not responding in place of the gateway";
         return CheckKind::Auth.failed(message, hint);
     }
     let message = format!("HTTP {status}: {}", sanitize_untrusted_text(text));
     let hint: &str = match (status, enrolled) {
-        (400, true) => return CheckKind::Auth.passed("the gateway accepted this agent's certificate"),
+        (400, true) => {
+            return CheckKind::Auth.passed("the gateway accepted this agent's certificate");
+        }
         (401, false) => {
             let message = "the gateway responded (authentication was not tested because this agent has no certificate yet)";
             return CheckKind::Auth.passed(message);
@@ -297,12 +352,17 @@ pub(in crate::doctor) fn clock_skew_check(
     start: SystemTime,
     end: SystemTime,
 ) -> CheckResult {
-    let ahead = start.duration_since(date + DATE_RESOLUTION).unwrap_or_default();
+    let ahead = start
+        .duration_since(date + DATE_RESOLUTION)
+        .unwrap_or_default();
     let behind = date.duration_since(end).unwrap_or_default();
     let hint = "synchronize this host and the gateway with NTP";
     if behind > ca::CLOCK_SKEW_ALLOWANCE {
         let message = format!("{} behind the gateway", format_duration(behind));
-        let threshold = format!("a skew of more than {}", format_duration(ca::CLOCK_SKEW_ALLOWANCE));
+        let threshold = format!(
+            "a skew of more than {}",
+            format_duration(ca::CLOCK_SKEW_ALLOWANCE)
+        );
         return CheckKind::Clock.failed(
             message,
             format!("{hint}, because this host rejects newly issued certificates when there is {threshold}"),
@@ -312,16 +372,22 @@ pub(in crate::doctor) fn clock_skew_check(
     if skew > MAX_CLOCK_SKEW {
         let direction = if ahead > behind { "ahead of" } else { "behind" };
         let message = format!("{} {direction} the gateway", format_duration(skew));
-        return CheckKind::Clock
-            .warning(message)
-            .with_hint(format!("{hint}; clock skew affects certificate validation and log timestamps"));
+        return CheckKind::Clock.warning(message).with_hint(format!(
+            "{hint}; clock skew affects certificate validation and log timestamps"
+        ));
     }
     let accuracy = skew.max(DATE_RESOLUTION);
-    CheckKind::Clock.passed(format!("within {} of the gateway", format_duration(accuracy)))
+    CheckKind::Clock.passed(format!(
+        "within {} of the gateway",
+        format_duration(accuracy)
+    ))
 }
 
 /// Truncates untrusted text and replaces its control characters with spaces.
 fn sanitize_untrusted_text(text: &str) -> String {
     const MAX_CHARS: usize = 200;
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect()
+    text.chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .take(MAX_CHARS)
+        .collect()
 }

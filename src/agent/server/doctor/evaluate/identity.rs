@@ -52,9 +52,18 @@ pub(in crate::doctor) struct TokenClaims {
     pub(in crate::doctor) expiry: Option<u64>,
 }
 
-pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: SystemTime) -> CheckResult {
+pub(in crate::doctor) fn identity_check(
+    enrollment: &EnrollmentState,
+    now: SystemTime,
+) -> CheckResult {
     match enrollment {
-        EnrollmentState::Enrolled { agent, group, group_name, validity, token } => {
+        EnrollmentState::Enrolled {
+            agent,
+            group,
+            group_name,
+            validity,
+            token,
+        } => {
             let agent = format!("{agent} in group {group_name} ({group})");
             certificate_check(&agent, *validity, *token, now)
         }
@@ -66,19 +75,26 @@ pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: Syste
             token_check(state, token, now)
         }
         EnrollmentState::HasServiceAccount { account, lifetime } => match lifetime {
-            Ok(()) => CheckKind::Identity
-                .passed(format!("not enrolled yet; found a token of ServiceAccount {account}")),
-            Err(error) => CheckKind::Identity
-                .failed(format!("not enrolled yet; {error}"), "mount a projected ServiceAccount token"),
+            Ok(()) => CheckKind::Identity.passed(format!(
+                "not enrolled yet; found a token of ServiceAccount {account}"
+            )),
+            Err(error) => CheckKind::Identity.failed(
+                format!("not enrolled yet; {error}"),
+                "mount a projected ServiceAccount token",
+            ),
         },
         EnrollmentState::AwaitingApproval(message) => {
             let hint = "ask an administrator to approve this agent; enrollment will continue automatically after approval";
             CheckKind::Identity.failed(format!("not enrolled yet: {message}"), hint)
         }
-        EnrollmentState::Unreadable { cause, is_permission_denied: true } => {
-            CheckKind::Identity.failed(cause, "run doctor as the agent's user or as root")
-        }
-        EnrollmentState::Unreadable { cause, is_permission_denied: false } => {
+        EnrollmentState::Unreadable {
+            cause,
+            is_permission_denied: true,
+        } => CheckKind::Identity.failed(cause, "run doctor as the agent's user or as root"),
+        EnrollmentState::Unreadable {
+            cause,
+            is_permission_denied: false,
+        } => {
             let hint = "restore the data directory from a backup, or move the directory aside and re-enroll the agent with a new token";
             CheckKind::Identity.failed(cause, hint)
         }
@@ -93,13 +109,21 @@ pub(super) fn certificate_check(
     has_token: bool,
     now: SystemTime,
 ) -> CheckResult {
-    let Validity { not_before, not_after } = validity;
+    let Validity {
+        not_before,
+        not_after,
+    } = validity;
     if let Ok(wait) = not_before.duration_since(now)
         && !wait.is_zero()
     {
-        let message =
-            format!("{agent}, certificate is not valid yet (becomes valid in {})", format_duration(wait));
-        return CheckKind::Identity.failed(message, "this host's clock is behind; synchronize it with NTP");
+        let message = format!(
+            "{agent}, certificate is not valid yet (becomes valid in {})",
+            format_duration(wait)
+        );
+        return CheckKind::Identity.failed(
+            message,
+            "this host's clock is behind; synchronize it with NTP",
+        );
     }
     if let Ok(ago) = now.duration_since(not_after) {
         let message = format!("{agent}, certificate expired {} ago", format_duration(ago));
@@ -111,7 +135,10 @@ pub(super) fn certificate_check(
         };
     }
     let remaining = validity.remaining(now);
-    let message = format!("{agent}, certificate expires in {}", format_duration(remaining));
+    let message = format!(
+        "{agent}, certificate expires in {}",
+        format_duration(remaining)
+    );
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     if remaining < lifetime / 4 {
         let hint = "the certificate should have been renewed by now; check that the agent is running and can reach a gateway";
@@ -120,19 +147,27 @@ pub(super) fn certificate_check(
     CheckKind::Identity.passed(message)
 }
 
-fn token_check(state: &str, token: &Result<TokenClaims, EnrollError>, now: SystemTime) -> CheckResult {
+fn token_check(
+    state: &str,
+    token: &Result<TokenClaims, EnrollError>,
+    now: SystemTime,
+) -> CheckResult {
     let hint = "create a registration token with `warren tokens create --group GROUP` and pass it with --token @FILE";
     let token = match token {
         Ok(token) => token,
         Err(EnrollError::NoToken) => {
-            return CheckKind::Identity.failed(format!("{state}; no registration token provided"), hint);
+            return CheckKind::Identity
+                .failed(format!("{state}; no registration token provided"), hint);
         }
         Err(error) => {
             return CheckKind::Identity.failed(format!("{state}; {}", error_chain(error)), hint);
         }
     };
     let Some(group) = token.group else {
-        return CheckKind::Identity.failed(format!("{state}; the registration token is malformed"), hint);
+        return CheckKind::Identity.failed(
+            format!("{state}; the registration token is malformed"),
+            hint,
+        );
     };
     match token.expiry.map(|end| end.checked_sub(unix_seconds(now))) {
         Some(None | Some(0)) => {
@@ -143,9 +178,12 @@ fn token_check(state: &str, token: &Result<TokenClaims, EnrollError>, now: Syste
         }
         Some(Some(left)) => {
             let left = format_duration(Duration::from_secs(left));
-            CheckKind::Identity
-                .passed(format!("{state}; the registration token for {group} expires in {left}"))
+            CheckKind::Identity.passed(format!(
+                "{state}; the registration token for {group} expires in {left}"
+            ))
         }
-        None => CheckKind::Identity.passed(format!("{state}; found a registration token for {group}")),
+        None => {
+            CheckKind::Identity.passed(format!("{state}; found a registration token for {group}"))
+        }
     }
 }

@@ -33,10 +33,18 @@ pub(crate) async fn discover_ca(
     token: &str,
     extra_ca: Option<&Arc<TrustStore>>,
 ) -> Result<Option<DiscoveredCa>, EnrollError> {
-    let fingerprint = config.ca_fingerprint.or_else(|| decode_claims(token)?["ca"].as_str()?.parse().ok());
+    let fingerprint = config
+        .ca_fingerprint
+        .or_else(|| decode_claims(token)?["ca"].as_str()?.parse().ok());
     let load_balancer_cas = || {
-        let mut roots = extra_ca.map(|extra| extra.roots().roots.clone()).unwrap_or_default();
-        roots.extend(tls::native_roots().into_iter().flat_map(|native| native.roots));
+        let mut roots = extra_ca
+            .map(|extra| extra.roots().roots.clone())
+            .unwrap_or_default();
+        roots.extend(
+            tls::native_roots()
+                .into_iter()
+                .flat_map(|native| native.roots),
+        );
         TrustStore::new(rustls::RootCertStore { roots }).ok()
     };
     let (pem, description, load_balancer_cas) =
@@ -53,14 +61,24 @@ pub(crate) async fn discover_ca(
             }
             _ => return Ok(None),
         };
-    Ok(Some(DiscoveredCa { description, roots: TrustStore::from_pem(&pem)?, load_balancer_cas }))
+    Ok(Some(DiscoveredCa {
+        description,
+        roots: TrustStore::from_pem(&pem)?,
+        load_balancer_cas,
+    }))
 }
 
 async fn read_config_map(api: &KubernetesApi, name: &ConfigMapName) -> Result<String, EnrollError> {
-    let unavailable = |cause| EnrollError::CaUnavailable(format!("cannot read ConfigMap {name}: {cause}"));
-    let body = api.get(&name.api_path()).await.map_err(|error| unavailable(error_chain(&error)))?;
+    let unavailable =
+        |cause| EnrollError::CaUnavailable(format!("cannot read ConfigMap {name}: {cause}"));
+    let body = api
+        .get(&name.api_path())
+        .await
+        .map_err(|error| unavailable(error_chain(&error)))?;
     let object: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let pem = object["data"][CA_CONFIG_MAP_KEY].as_str().filter(|pem| tls::roots_from_pem(pem).is_ok());
+    let pem = object["data"][CA_CONFIG_MAP_KEY]
+        .as_str()
+        .filter(|pem| tls::roots_from_pem(pem).is_ok());
     pem.map(str::to_owned)
         .ok_or_else(|| unavailable("no gateway has published its CA certificate yet".to_owned()))
 }
@@ -76,18 +94,23 @@ async fn fetch_by_fingerprint(
     let mut error = EnrollError::CaUnavailable("no gateways are configured".to_owned());
     for gateway in &config.gateways {
         let client = FailoverClient::new(vec![gateway.clone()], connector.clone(), tls.clone());
-        let response =
-            client.call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await });
-        error = match response.await.map(|response| fingerprint.find_in(&response.certificates)) {
+        let response = client
+            .call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await });
+        error = match response
+            .await
+            .map(|response| fingerprint.find_in(&response.certificates))
+        {
             Ok(Some(pem)) => return Ok(pem),
             Ok(None) => EnrollError::CaUnavailable(format!(
                 "the CA of {gateway} does not have the fingerprint {fingerprint}; check that the token or \
                  --ca-fingerprint is from this gateway"
             )),
             // The peer is not verified, so its rejection is not final.
-            Err(GatewayRequestError::Rejected { .. } | GatewayRequestError::AwaitingApproval { .. }) => {
-                EnrollError::CaUnavailable(format!("{gateway} did not send a CA certificate; check the URL"))
-            }
+            Err(
+                GatewayRequestError::Rejected { .. } | GatewayRequestError::AwaitingApproval { .. },
+            ) => EnrollError::CaUnavailable(format!(
+                "{gateway} did not send a CA certificate; check the URL"
+            )),
             Err(unreachable) => EnrollError::Request(unreachable),
         };
     }

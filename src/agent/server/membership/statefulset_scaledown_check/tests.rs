@@ -14,7 +14,12 @@ use super::*;
 use crate::testing::TestSite;
 
 const fn desired_pods(replicas: u32) -> DesiredPods {
-    DesiredPods { replicas, start_ordinal: 0, is_deleting: false, has_no_ready_pod: false }
+    DesiredPods {
+        replicas,
+        start_ordinal: 0,
+        is_deleting: false,
+        has_no_ready_pod: false,
+    }
 }
 
 #[test]
@@ -32,47 +37,95 @@ fn only_pods_beyond_replica_count_leave() {
 
 #[test]
 fn start_ordinal_shifts_the_range() {
-    let from_ten = DesiredPods { start_ordinal: 10, ..desired_pods(3) };
+    let from_ten = DesiredPods {
+        start_ordinal: 10,
+        ..desired_pods(3)
+    };
     assert_eq!(
         [9, 10, 12, 13].map(|ordinal| is_ordinal_removed(ordinal, from_ten)),
         [true, false, false, true]
     );
-    let to_the_end = DesiredPods { start_ordinal: u32::MAX, ..desired_pods(3) };
+    let to_the_end = DesiredPods {
+        start_ordinal: u32::MAX,
+        ..desired_pods(3)
+    };
     assert!(!is_ordinal_removed(u32::MAX, to_the_end));
 }
 
 #[test]
 fn scale_to_zero_or_deletion_keeps_members() {
     assert!((0..3).all(|ordinal| !is_ordinal_removed(ordinal, desired_pods(0))));
-    let deleted = DesiredPods { is_deleting: true, ..desired_pods(1) };
+    let deleted = DesiredPods {
+        is_deleting: true,
+        ..desired_pods(1)
+    };
     assert!((0..3).all(|ordinal| !is_ordinal_removed(ordinal, deleted)));
 }
 
 #[test]
 fn drain_ends_early_only_if_nobody_else_serves_and_the_pod_returns() {
     let pod: PodName = "site/agent-1".parse().unwrap();
-    let down = parse_stateful_set(br#"{"metadata": {}, "spec": {"replicas": 3}, "status": {}}"#).unwrap();
+    let down =
+        parse_stateful_set(br#"{"metadata": {}, "spec": {"replicas": 3}, "status": {}}"#).unwrap();
     let table = [
         (down, "agent-0", true),
         (down, "vm-0", false),
         (desired_pods(3), "agent-0", false),
-        (DesiredPods { replicas: 1, ..down }, "agent-0", false),
-        (DesiredPods { replicas: 0, ..down }, "agent-0", false),
-        (DesiredPods { is_deleting: true, ..down }, "agent-0", false),
+        (
+            DesiredPods {
+                replicas: 1,
+                ..down
+            },
+            "agent-0",
+            false,
+        ),
+        (
+            DesiredPods {
+                replicas: 0,
+                ..down
+            },
+            "agent-0",
+            false,
+        ),
+        (
+            DesiredPods {
+                is_deleting: true,
+                ..down
+            },
+            "agent-0",
+            false,
+        ),
     ];
     for (desired, peer, expected) in table {
-        assert_eq!(is_drain_blocking(&pod, desired, [peer].into_iter()), expected, "{desired:?} {peer}");
+        assert_eq!(
+            is_drain_blocking(&pod, desired, [peer].into_iter()),
+            expected,
+            "{desired:?} {peer}"
+        );
     }
 }
 
 #[test]
 fn missing_fields_use_kubernetes_defaults() {
     let parse = |text: &str| parse_stateful_set(text.as_bytes()).unwrap();
-    assert_eq!(parse(r#"{"metadata": {"name": "a"}, "spec": {"replicas": 3}}"#), desired_pods(3));
+    assert_eq!(
+        parse(r#"{"metadata": {"name": "a"}, "spec": {"replicas": 3}}"#),
+        desired_pods(3)
+    );
     assert_eq!(parse(r#"{"metadata": {}, "spec": {}}"#), desired_pods(1));
     let text = r#"{"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {"replicas": 3, "ordinals": {"start": 2}}}"#;
-    assert_eq!(parse(text), DesiredPods { start_ordinal: 2, is_deleting: true, ..desired_pods(3) });
-    assert!(matches!(parse_stateful_set(b"{}"), Err(KubernetesApiError::InvalidResponse(_))));
+    assert_eq!(
+        parse(text),
+        DesiredPods {
+            start_ordinal: 2,
+            is_deleting: true,
+            ..desired_pods(3)
+        }
+    );
+    assert!(matches!(
+        parse_stateful_set(b"{}"),
+        Err(KubernetesApiError::InvalidResponse(_))
+    ));
 }
 
 /// Starts a fake API server that sends `response` to every valid request, or never responds if it is `None`.
@@ -80,10 +133,14 @@ async fn start_fake_api(site: &TestSite, response: Option<&'static str>) -> Kube
     let names = ["127.0.0.1".to_owned()];
     let now = SystemTime::now();
     let hour = Duration::from_secs(3_600);
-    let (issued, key) = site.authority.issue_gateway(GatewayId::from_random(1), &names, now, hour).unwrap();
+    let (issued, key) = site
+        .authority
+        .issue_gateway(GatewayId::from_random(1), &names, now, hour)
+        .unwrap();
     let certificate = SwappableKey::new(&issued.pem, key.to_rustls()).unwrap();
     let trust = TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
-    let acceptor = TlsAcceptor::from(tls::gateway_server_config(certificate, trust, &["http/1.1"]).unwrap());
+    let acceptor =
+        TlsAcceptor::from(tls::gateway_server_config(certificate, trust, &["http/1.1"]).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -93,14 +150,22 @@ async fn start_fake_api(site: &TestSite, response: Option<&'static str>) -> Kube
                 open.push(socket);
                 continue;
             };
-            let Ok(mut stream) = acceptor.accept(socket).await else { continue };
+            let Ok(mut stream) = acceptor.accept(socket).await else {
+                continue;
+            };
             let mut request = Vec::new();
-            while !request.ends_with(b"\r\n\r\n") && stream.read_buf(&mut request).await.unwrap() > 0 {}
+            while !request.ends_with(b"\r\n\r\n")
+                && stream.read_buf(&mut request).await.unwrap() > 0
+            {}
             let request = String::from_utf8(request).unwrap();
             let is_valid = request
                 .starts_with("GET /apis/apps/v1/namespaces/site/statefulsets/agent HTTP/1.1\r\n")
                 && request.contains("authorization: Bearer secret\r\n");
-            let response = if is_valid { response } else { "HTTP/1.1 400 Bad\r\ncontent-length: 0\r\n\r\n" };
+            let response = if is_valid {
+                response
+            } else {
+                "HTTP/1.1 400 Bad\r\ncontent-length: 0\r\n\r\n"
+            };
             stream.write_all(response.as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
         }
@@ -120,11 +185,17 @@ async fn start_fake_api(site: &TestSite, response: Option<&'static str>) -> Kube
 async fn request_uses_service_account_token() {
     let site = Arc::new(TestSite::new());
     let three = r#"{"metadata": {}, "spec": {"replicas": 3}}"#;
-    let response: &'static str =
-        format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{three}", three.len()).leak();
+    let response: &'static str = format!(
+        "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{three}",
+        three.len()
+    )
+    .leak();
     let kubernetes = start_fake_api(&site, Some(response)).await;
     assert!(is_pod_scaled_down(&kubernetes).await.unwrap());
-    let first = KubernetesConfig { pod: "site/agent-0".parse().unwrap(), ..kubernetes };
+    let first = KubernetesConfig {
+        pod: "site/agent-0".parse().unwrap(),
+        ..kubernetes
+    };
     assert!(!is_pod_scaled_down(&first).await.unwrap());
 }
 
@@ -134,14 +205,25 @@ async fn forbidden_response_names_missing_permission() {
     let response = "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n";
     let kubernetes = start_fake_api(&site, Some(response)).await;
     let error = is_pod_scaled_down(&kubernetes).await.unwrap_err();
-    assert!(error.to_string().contains("`get` permission on its StatefulSet"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("`get` permission on its StatefulSet"),
+        "{error}"
+    );
     std::fs::remove_file(kubernetes.service_account_dir.join("token")).unwrap();
-    assert!(matches!(is_pod_scaled_down(&kubernetes).await, Err(KubernetesApiError::ServiceAccount { .. })));
+    assert!(matches!(
+        is_pod_scaled_down(&kubernetes).await,
+        Err(KubernetesApiError::ServiceAccount { .. })
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_api_server_times_out() {
     let site = Arc::new(TestSite::new());
     let kubernetes = start_fake_api(&site, None).await;
-    assert!(matches!(is_pod_scaled_down(&kubernetes).await, Err(KubernetesApiError::Timeout)));
+    assert!(matches!(
+        is_pod_scaled_down(&kubernetes).await,
+        Err(KubernetesApiError::Timeout)
+    ));
 }

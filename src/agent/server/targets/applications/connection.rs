@@ -150,7 +150,9 @@ impl UpstreamConnection {
             // A proxy repairs both of these, and clients accept them (RFC 9112, sections 5.1 and 5.2).
             builder.allow_spaces_after_header_name_in_responses(true);
             builder.allow_obsolete_multiline_headers_in_responses(true);
-            builder.max_headers(MAX_HEADERS).max_buf_size(MAX_BUFFER_LEN);
+            builder
+                .max_headers(MAX_HEADERS)
+                .max_buf_size(MAX_BUFFER_LEN);
             let (sender, connection) = builder.handshake(io).await?;
             tokio::spawn(async move { drop(connection.with_upgrades().await) });
             RequestSender::Http1(sender)
@@ -166,7 +168,11 @@ impl UpstreamConnection {
     }
 
     pub(super) fn with_peer(self, peer: TcpPeer, info: TlsInfo) -> Self {
-        Self { tls_info: Arc::new(info), peer: Some(peer), ..self }
+        Self {
+            tls_info: Arc::new(info),
+            peer: Some(peer),
+            ..self
+        }
     }
 
     /// Prepares an idle connection for another request. The host must acknowledge that request within
@@ -181,7 +187,10 @@ impl UpstreamConnection {
     /// not, the connection must be dropped.
     pub(super) fn reuse(&mut self, dial_timeout: Duration) -> Option<IpAddr> {
         self.ack_timeout = Some(dial_timeout);
-        let peer = self.peer.as_mut().filter(|peer| peer.resolved_at.elapsed() > ADDRESS_CHECK_INTERVAL)?;
+        let peer = self
+            .peer
+            .as_mut()
+            .filter(|peer| peer.resolved_at.elapsed() > ADDRESS_CHECK_INTERVAL)?;
         peer.resolved_at = Instant::now();
         Some(peer.address)
     }
@@ -190,13 +199,17 @@ impl UpstreamConnection {
         &self.tls_info
     }
 
-    pub(super) async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response<Incoming>> {
+    pub(super) async fn send(
+        &mut self,
+        request: Request<Body>,
+    ) -> hyper::Result<Response<Incoming>> {
         self.ready().await?;
         let (head, body) = request.into_parts();
         let is_waiting = expects_continue(&head);
         let mut request = Request::from_parts(head, body);
         if is_waiting {
-            request = defer_body_until_continue(request, CancellationToken::new()).map(BodyExt::boxed_unsync);
+            request = defer_body_until_continue(request, CancellationToken::new())
+                .map(BodyExt::boxed_unsync);
         }
         let mut sending = pin!(async {
             match &mut self.sender {
@@ -209,14 +222,19 @@ impl UpstreamConnection {
             // The option must not stay set. It would also end a connection whose server reads slowly, or
             // that loses one keepalive probe.
             peer.set_user_timeout(Some(limit));
-            early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending).await.ok();
+            early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending)
+                .await
+                .ok();
             peer.set_user_timeout(None);
         }
         let response = match early {
             Some(response) => response,
             None => sending.await,
         }?;
-        self.is_upgraded.store(response.status() == StatusCode::SWITCHING_PROTOCOLS, Relaxed);
+        self.is_upgraded.store(
+            response.status() == StatusCode::SWITCHING_PROTOCOLS,
+            Relaxed,
+        );
         Ok(response)
     }
 
@@ -251,7 +269,10 @@ impl<S> EarlyResponseStream<S> {
         match written {
             Poll::Ready(Err(error))
                 if self.may_discard_writes()
-                    && matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
+                    && matches!(
+                        error.kind(),
+                        ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
+                    ) =>
             {
                 self.is_write_closed = true;
                 Poll::Ready(Ok(length))
@@ -272,7 +293,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.is_write_closed && self.may_discard_writes() {
             return Poll::Ready(Ok(bytes.len()));
         }
@@ -339,9 +364,13 @@ mod tests {
                 UpstreamConnection::handshake(TcpStream::connect(address).await.unwrap(), false)
                     .await
                     .unwrap();
-            let body =
-                Full::new(Bytes::from(vec![7; 8 << 20])).map_err(|never| match never {}).boxed_unsync();
-            let request = Request::post("/upload").header("host", "x").body(body).unwrap();
+            let body = Full::new(Bytes::from(vec![7; 8 << 20]))
+                .map_err(|never| match never {})
+                .boxed_unsync();
+            let request = Request::post("/upload")
+                .header("host", "x")
+                .body(body)
+                .unwrap();
             let response = connection.send(request).await.unwrap();
             assert_eq!(response.status(), 413);
         }

@@ -46,7 +46,11 @@ pub(super) enum RequestCredential {
 
 impl ResourceSecrets {
     /// Checks a request to `target` against the limits of each secret that authenticates it.
-    pub(super) fn check_request(&self, target: &Target, head: &request::Parts) -> Result<(), LoginFailure> {
+    pub(super) fn check_request(
+        &self,
+        target: &Target,
+        head: &request::Parts,
+    ) -> Result<(), LoginFailure> {
         let line = RequestLine {
             method: head.method.as_str(),
             path: head.uri.path(),
@@ -59,7 +63,9 @@ impl ResourceSecrets {
                 .max_by_key(|name| !name.eq_ignore_ascii_case(b"websocket")),
         };
         for secret in self.credential.iter().chain(&self.tls.certificate) {
-            let decision = secret.limits().check_request(line, head.headers.keys().map(HeaderName::as_str));
+            let decision = secret
+                .limits()
+                .check_request(line, head.headers.keys().map(HeaderName::as_str));
             decision.map_err(|rule| secret.record_refusal(Recipient::Server(target), rule))?;
         }
         Ok(())
@@ -81,7 +87,10 @@ impl ApplicationClient {
         }
         if let Some(certificate) = &http.client_certificate {
             let secret = self.secrets.get(&certificate.secret, false).await?;
-            secret.precheck_policy(&SecretPurpose::client_certificate(&key.target, &hosts), is_tls)?;
+            secret.precheck_policy(
+                &SecretPurpose::client_certificate(&key.target, &hosts),
+                is_tls,
+            )?;
             secret.check_login(&key.target, None, false)?;
             secrets.tls.certificate = Some(secret);
         }
@@ -95,7 +104,9 @@ impl ApplicationClient {
                 _ => None,
             };
             secret.check_login(&key.target, user, false)?;
-            self.rotations.update(&key.target, &secret, |rotation| rotation.observe(&secret, Instant::now()));
+            self.rotations.update(&key.target, &secret, |rotation| {
+                rotation.observe(&secret, Instant::now())
+            });
             secrets.credential = Some(secret);
         }
         Ok(secrets)
@@ -116,9 +127,14 @@ impl ApplicationClient {
         let channel = SecretChannel::for_connection(peer, key.host());
         if let Some(certificate) = &secrets.tls.certificate {
             // The handshake has presented it, and it authenticates every request on the connection.
-            certificate.release(&SecretPurpose::client_certificate(&key.target, &hosts), channel)?;
+            certificate.release(
+                &SecretPurpose::client_certificate(&key.target, &hosts),
+                channel,
+            )?;
         }
-        let Some((credentials, secret)) = http.credentials.as_ref().zip(secrets.credential.as_ref()) else {
+        let Some((credentials, secret)) =
+            http.credentials.as_ref().zip(secrets.credential.as_ref())
+        else {
             return Ok(None);
         };
         let purpose = application.secret_purpose(credentials, &hosts);
@@ -126,10 +142,14 @@ impl ApplicationClient {
         let (name, value) = match credentials {
             HttpCredentials::Basic { user, .. } => {
                 let user = secret.user().unwrap_or(user.as_str());
-                let login =
-                    Zeroizing::new([user.as_bytes(), b":", secret.release(&purpose, channel)?].concat());
+                let login = Zeroizing::new(
+                    [user.as_bytes(), b":", secret.release(&purpose, channel)?].concat(),
+                );
                 let encoded = Zeroizing::new(BASE64_STANDARD.encode(&*login));
-                (header::AUTHORIZATION, Zeroizing::new([b"Basic ", encoded.as_bytes()].concat()))
+                (
+                    header::AUTHORIZATION,
+                    Zeroizing::new([b"Basic ", encoded.as_bytes()].concat()),
+                )
             }
             HttpCredentials::Ntlm { user, .. } => {
                 return Ok(Some(RequestCredential::Ntlm(ntlm::NtlmAccount {
@@ -138,23 +158,39 @@ impl ApplicationClient {
                     host: key.host().to_owned(),
                 })));
             }
-            HttpCredentials::Bearer(_) => (header::AUTHORIZATION, bearer(secret.release(&purpose, channel)?)),
+            HttpCredentials::Bearer(_) => (
+                header::AUTHORIZATION,
+                bearer(secret.release(&purpose, channel)?),
+            ),
             HttpCredentials::OAuth(account) => {
-                let token =
-                    self.get_or_fetch_access_token(application, secrets, account, secret, time_limit).await?;
-                (header::AUTHORIZATION, bearer(token.release(&purpose, channel)?))
+                let token = self
+                    .get_or_fetch_access_token(application, secrets, account, secret, time_limit)
+                    .await?;
+                (
+                    header::AUTHORIZATION,
+                    bearer(token.release(&purpose, channel)?),
+                )
             }
             HttpCredentials::Header { name, .. } => {
-                let name =
-                    HeaderName::from_bytes(name.as_bytes()).ok().filter(|name| !is_reserved_header(name));
-                let invalid =
-                    || login_failure(&key.target, "the authentication header name is invalid or reserved");
-                (name.ok_or_else(invalid)?, Zeroizing::new(secret.release(&purpose, channel)?.to_vec()))
+                let name = HeaderName::from_bytes(name.as_bytes())
+                    .ok()
+                    .filter(|name| !is_reserved_header(name));
+                let invalid = || {
+                    login_failure(
+                        &key.target,
+                        "the authentication header name is invalid or reserved",
+                    )
+                };
+                (
+                    name.ok_or_else(invalid)?,
+                    Zeroizing::new(secret.release(&purpose, channel)?.to_vec()),
+                )
             }
         };
         let value = HeaderValue::from_bytes(&value);
-        let mut value =
-            value.map_err(|_| login_failure(&key.target, "the secret is not a valid HTTP header value"))?;
+        let mut value = value.map_err(|_| {
+            login_failure(&key.target, "the secret is not a valid HTTP header value")
+        })?;
         value.set_sensitive(true);
         Ok(Some(RequestCredential::Header(name, value)))
     }
@@ -173,13 +209,15 @@ impl ApplicationClient {
         let slot = self.tokens.slot(account);
         let fetching = async {
             let mut cached = slot.lock().await;
-            let token_failure = |error: oauth::OAuthTokenError| login_failure(target, &error.to_string());
+            let token_failure =
+                |error: oauth::OAuthTokenError| login_failure(target, &error.to_string());
             if let Some(cached) = cached.as_ref().filter(|cached| cached.is_valid_for(secret)) {
                 return cached.result.clone().map_err(token_failure);
             }
             let previous = cached.as_ref().and_then(|cached| cached.accepted.clone());
-            let fetch =
-                |value| Box::pin(self.fetch_access_token(application, secrets, account, value, time_limit));
+            let fetch = |value| {
+                Box::pin(self.fetch_access_token(application, secrets, account, value, time_limit))
+            };
             let mut fresh = fetch(secret.clone()).await?;
             if fresh.result.is_err() {
                 // The secret is being rotated. Either its cached value or the server may be behind.
@@ -189,8 +227,8 @@ impl ApplicationClient {
                 }
             }
             if fresh.result.is_err()
-                && let Some(previous) =
-                    previous.filter(|previous| previous != secret && secret.may_fall_back_to(previous))
+                && let Some(previous) = previous
+                    .filter(|previous| previous != secret && secret.may_fall_back_to(previous))
             {
                 fresh = fetch(previous).await?;
                 if fresh.result.is_ok() {
@@ -201,7 +239,10 @@ impl ApplicationClient {
             fresh.secret = secret.clone();
             cached.insert(fresh).result.clone().map_err(token_failure)
         };
-        let timed_out = |_| LoginFailure::Timeout { target: target.to_string(), after: time_limit };
+        let timed_out = |_| LoginFailure::Timeout {
+            target: target.to_string(),
+            after: time_limit,
+        };
         timeout(time_limit, fetching).await.map_err(timed_out)?
     }
 
@@ -227,8 +268,10 @@ impl ApplicationClient {
             .connect_with_optional_tls(target, target.host(), verification, None, false, time_limit)
             .await?;
         let peer = stream.tls_peer();
-        let client_secret =
-            secret.release(&purpose, SecretChannel::for_connection(peer.as_ref(), target.host()))?;
+        let client_secret = secret.release(
+            &purpose,
+            SecretChannel::for_connection(peer.as_ref(), target.host()),
+        )?;
         let connection = UpstreamConnection::handshake(stream, false)
             .await
             .map_err(|error| login_failure(target, &error.to_string()))?;
@@ -244,7 +287,11 @@ impl Application {
         secrets: &ResourceSecrets,
     ) -> Result<Option<CertVerification>, SecretNotAllowed> {
         // No request is sent before `authorize` has verified the server against these anchors.
-        let credential = self.http.credentials.as_ref().zip(secrets.credential.as_ref());
+        let credential = self
+            .http
+            .credentials
+            .as_ref()
+            .zip(secrets.credential.as_ref());
         let policy_verifies = secrets.tls.certificate.is_none()
             && credential.is_some_and(|(credentials, secret)| {
                 secret.verifies_with_own_anchors(auth_method(credentials))
@@ -261,9 +308,13 @@ impl Application {
     /// Returns the names by which the server can select a virtual host: the TLS server name and the request's
     /// host.
     fn virtual_hosts<'a>(&'a self, authority: Option<&'a str>) -> Vec<&'a str> {
-        let configured = (self.http.host != HostHeader::Preserve).then_some(self.key.authority.as_str());
+        let configured =
+            (self.http.host != HostHeader::Preserve).then_some(self.key.authority.as_str());
         let server_name = (self.key.tls != HttpTls::Off).then(|| self.key.host());
-        [server_name, configured, authority].into_iter().flatten().collect()
+        [server_name, configured, authority]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     fn secret_purpose<'a>(
@@ -272,9 +323,9 @@ impl Application {
         virtual_hosts: &'a [&'a str],
     ) -> SecretPurpose<'a> {
         let usage = match credentials {
-            HttpCredentials::Basic { .. } | HttpCredentials::Bearer(_) | HttpCredentials::Ntlm { .. } => {
-                SecretUse::Authorization
-            }
+            HttpCredentials::Basic { .. }
+            | HttpCredentials::Bearer(_)
+            | HttpCredentials::Ntlm { .. } => SecretUse::Authorization,
             HttpCredentials::Header { name, .. } => SecretUse::Header(name.clone()),
             HttpCredentials::OAuth(_) => SecretUse::OAuthClient,
         };

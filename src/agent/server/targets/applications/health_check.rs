@@ -34,11 +34,19 @@ impl ApplicationClient {
         let head = build_request(target, authority, check)?;
         let secrets = self.read_secrets(&application).await?;
         secrets.check_request(target, &head)?;
-        let stream = self.connect_application(&application, &secrets, time_limit).await?;
+        let stream = self
+            .connect_application(&application, &secrets, time_limit)
+            .await?;
         // The credential is not sent, but releasing it checks the host and may be what verifies the server.
         let peer = stream.tls_peer();
-        self.release_request_credential(&application, &secrets, peer.as_ref(), Some(authority), time_limit)
-            .await?;
+        self.release_request_credential(
+            &application,
+            &secrets,
+            peer.as_ref(),
+            Some(authority),
+            time_limit,
+        )
+        .await?;
         send_request(stream, target, head, check, time_limit).await
     }
 }
@@ -89,7 +97,10 @@ async fn send_request(
     };
     let source = match timeout(time_limit, exchange).await {
         Ok(Ok(status)) if check.status.contains(status) => return Ok(()),
-        Ok(Ok(status)) => CheckFailure::Status { status, expected: check.status },
+        Ok(Ok(status)) => CheckFailure::Status {
+            status,
+            expected: check.status,
+        },
         Ok(Err(error)) => match TlsFailure::find(&error) {
             // A TLS 1.3 client learns only now that the server has rejected its certificate.
             Some(failure) => return Err(login_failure(target, &failure.to_string())),
@@ -97,5 +108,8 @@ async fn send_request(
         },
         Err(_) => CheckFailure::Timeout(time_limit),
     };
-    Err(LoginFailure::Check { target: target.clone(), source })
+    Err(LoginFailure::Check {
+        target: target.clone(),
+        source,
+    })
 }

@@ -49,7 +49,9 @@ pub(super) enum NtlmLoginError {
 
 impl fmt::Debug for NtlmAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NtlmAccount").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("NtlmAccount")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
@@ -61,28 +63,38 @@ pub(super) async fn log_in(
     account: &NtlmAccount,
 ) -> Result<Option<HeaderValue>, NtlmLoginError> {
     for scheme in SCHEMES {
-        let negotiate = format!("{scheme} {}", BASE64_STANDARD.encode(ntlm::negotiate_message()));
+        let negotiate = format!(
+            "{scheme} {}",
+            BASE64_STANDARD.encode(ntlm::negotiate_message())
+        );
         let mut request = Request::head(head.uri.clone()).header(header::AUTHORIZATION, negotiate);
         if let Some(host) = head.headers.get(header::HOST) {
             request = request.header(header::HOST, host);
         }
-        let empty = Empty::<Bytes>::new().map_err(|never| match never {}).boxed_unsync();
+        let empty = Empty::<Bytes>::new()
+            .map_err(|never| match never {})
+            .boxed_unsync();
         let request = request.body(empty)?;
         let response = connection.send(request).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(None);
         }
-        let Some(challenge) = find_challenge(response.headers(), scheme) else { continue };
+        let Some(challenge) = find_challenge(response.headers(), scheme) else {
+            continue;
+        };
         let login = NtlmLogin {
             user: &account.user,
             password: &account.password,
             host: &account.host,
             channel_binding: connection.tls_info().channel_binding.as_deref(),
         };
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let time = (now.as_secs() + FILETIME_EPOCH_OFFSET_S) * 10_000_000;
         let proof = ntlm::authenticate_message(login, &challenge, rand::random(), time)?;
-        let mut value = HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)))?;
+        let mut value =
+            HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)))?;
         value.set_sensitive(true);
         return Ok(Some(value));
     }
@@ -90,11 +102,14 @@ pub(super) async fn log_in(
 }
 
 fn find_challenge(headers: &HeaderMap, scheme: &str) -> Option<Vec<u8>> {
-    headers.get_all(header::WWW_AUTHENTICATE).iter().find_map(|value| {
-        let (offered, challenge) = value.to_str().ok()?.split_once(' ')?;
-        let is_match = offered.eq_ignore_ascii_case(scheme);
-        is_match.then(|| BASE64_STANDARD.decode(challenge.trim()).ok())?
-    })
+    headers
+        .get_all(header::WWW_AUTHENTICATE)
+        .iter()
+        .find_map(|value| {
+            let (offered, challenge) = value.to_str().ok()?.split_once(' ')?;
+            let is_match = offered.eq_ignore_ascii_case(scheme);
+            is_match.then(|| BASE64_STANDARD.decode(challenge.trim()).ok())?
+        })
 }
 
 #[cfg(test)]
@@ -111,7 +126,9 @@ mod tests {
         responses: Vec<String>,
     ) -> (UpstreamConnection, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let served = tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut heads = Vec::new();
@@ -125,17 +142,32 @@ mod tests {
             }
             heads
         });
-        (UpstreamConnection::handshake(socket, false).await.unwrap(), served)
+        (
+            UpstreamConnection::handshake(socket, false).await.unwrap(),
+            served,
+        )
     }
 
     fn unauthorized_response(offer: &str) -> String {
-        format!("HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {offer}\r\nContent-Length: 2\r\n\r\n")
+        format!(
+            "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {offer}\r\nContent-Length: 2\r\n\r\n"
+        )
     }
 
-    async fn login(connection: &mut UpstreamConnection) -> Result<Option<HeaderValue>, NtlmLoginError> {
+    async fn login(
+        connection: &mut UpstreamConnection,
+    ) -> Result<Option<HeaderValue>, NtlmLoginError> {
         let password = Arc::new(Zeroizing::new(b"hunter2".to_vec()));
-        let account = NtlmAccount { user: "CORP\\etl".to_owned(), password, host: "erp.corp".to_owned() };
-        let (head, ()) = Request::post("/orders").header("host", "erp.corp").body(()).unwrap().into_parts();
+        let account = NtlmAccount {
+            user: "CORP\\etl".to_owned(),
+            password,
+            host: "erp.corp".to_owned(),
+        };
+        let (head, ()) = Request::post("/orders")
+            .header("host", "erp.corp")
+            .body(())
+            .unwrap()
+            .into_parts();
         log_in(connection, &head, &account).await
     }
 
@@ -143,23 +175,46 @@ mod tests {
     async fn negotiation_uses_head_requests_and_the_offered_scheme() {
         let challenge = [&b"NTLMSSP\0\x02\0\0\0"[..], &[0; 44]].concat();
         let challenge = format!("Negotiate {}", BASE64_STANDARD.encode(challenge));
-        let (mut connection, served) =
-            start_server(vec![unauthorized_response("Negotiate"), unauthorized_response(&challenge)]).await;
+        let (mut connection, served) = start_server(vec![
+            unauthorized_response("Negotiate"),
+            unauthorized_response(&challenge),
+        ])
+        .await;
         let value = login(&mut connection).await.unwrap().unwrap();
-        assert!(value.to_str().unwrap().starts_with("Negotiate TlRMTVNTUAAD"), "{value:?}");
+        assert!(
+            value
+                .to_str()
+                .unwrap()
+                .starts_with("Negotiate TlRMTVNTUAAD"),
+            "{value:?}"
+        );
         assert!(value.is_sensitive());
         let heads = served.await.unwrap();
-        assert!(heads.iter().all(|head| head.starts_with("HEAD /orders HTTP/1.1\r\n")), "{heads:?}");
-        assert!(heads[0].contains("NTLM TlRM") && heads[1].contains("Negotiate TlRM"), "{heads:?}");
+        assert!(
+            heads
+                .iter()
+                .all(|head| head.starts_with("HEAD /orders HTTP/1.1\r\n")),
+            "{heads:?}"
+        );
+        assert!(
+            heads[0].contains("NTLM TlRM") && heads[1].contains("Negotiate TlRM"),
+            "{heads:?}"
+        );
     }
 
     #[tokio::test]
     async fn open_server_needs_no_header_and_basic_only_server_fails() {
         let open = "HTTP/1.1 204 No Content\r\n\r\n".to_owned();
-        assert_eq!(login(&mut start_server(vec![open]).await.0).await.unwrap(), None);
+        assert_eq!(
+            login(&mut start_server(vec![open]).await.0).await.unwrap(),
+            None
+        );
         let basic = vec![unauthorized_response("Basic realm=\"erp\""); 2];
         assert_eq!(
-            login(&mut start_server(basic).await.0).await.unwrap_err().to_string(),
+            login(&mut start_server(basic).await.0)
+                .await
+                .unwrap_err()
+                .to_string(),
             "the server does not offer NTLM authentication"
         );
     }

@@ -105,9 +105,9 @@ impl AccessTokenCache {
         // Drop the slots of accounts that are no longer used.
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
-                || slot
-                    .try_lock()
-                    .map_or(true, |cached| cached.as_ref().is_some_and(CachedToken::is_retained))
+                || slot.try_lock().map_or(true, |cached| {
+                    cached.as_ref().is_some_and(CachedToken::is_retained)
+                })
         });
         slots.entry(cache_key(account)).or_default().clone()
     }
@@ -122,7 +122,9 @@ impl AccessTokenCache {
     pub(super) fn invalidate_unless_recent(&self, account: &OAuthConfig) {
         let slot = self.slot(account);
         if let Ok(mut cached) = slot.try_lock()
-            && let Some(cached) = cached.as_mut().filter(|cached| cached.fetched_at.elapsed() > MIN_TTL)
+            && let Some(cached) = cached
+                .as_mut()
+                .filter(|cached| cached.fetched_at.elapsed() > MIN_TTL)
         {
             cached.expires_at = Instant::now();
         }
@@ -130,14 +132,27 @@ impl AccessTokenCache {
 }
 
 fn cache_key(account: &OAuthConfig) -> TokenKey {
-    let scope = account.scope.as_ref().map(|scope| scope.as_str()).unwrap_or_default();
-    let settings = [&account.token_url.to_string(), account.client_id.as_str(), scope].join("\n");
+    let scope = account
+        .scope
+        .as_ref()
+        .map(|scope| scope.as_str())
+        .unwrap_or_default();
+    let settings = [
+        &account.token_url.to_string(),
+        account.client_id.as_str(),
+        scope,
+    ]
+    .join("\n");
     (account.client_secret.secret.clone(), settings)
 }
 
 impl CachedToken {
     fn is_retained(&self) -> bool {
-        let retention = if self.accepted.is_some() { SECRET_RETENTION } else { Duration::ZERO };
+        let retention = if self.accepted.is_some() {
+            SECRET_RETENTION
+        } else {
+            Duration::ZERO
+        };
         self.expires_at.elapsed() <= retention
     }
 
@@ -159,9 +174,15 @@ pub(super) async fn fetch_token(
     released: &[u8],
 ) -> Result<CachedToken, OAuthTokenError> {
     let encoded = |text: &[u8]| Zeroizing::new(percent_encode(text, NON_ALPHANUMERIC).to_string());
-    let login =
-        Zeroizing::new(format!("{}:{}", *encoded(account.client_id.as_str().as_bytes()), *encoded(released)));
-    let login = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(login.as_bytes())));
+    let login = Zeroizing::new(format!(
+        "{}:{}",
+        *encoded(account.client_id.as_str().as_bytes()),
+        *encoded(released)
+    ));
+    let login = Zeroizing::new(format!(
+        "Basic {}",
+        BASE64_STANDARD.encode(login.as_bytes())
+    ));
     let mut form = "grant_type=client_credentials".to_owned();
     if let Some(scope) = &account.scope {
         form = format!("{form}&scope={}", *encoded(scope.as_str().as_bytes()));
@@ -173,14 +194,27 @@ pub(super) async fn fetch_token(
         .header(header::AUTHORIZATION, login.as_str())
         .header(header::ACCEPT, "application/json")
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
-        .body(Full::new(Bytes::from(form)).map_err(|never| match never {}).boxed_unsync())
+        .body(
+            Full::new(Bytes::from(form))
+                .map_err(|never| match never {})
+                .boxed_unsync(),
+        )
         .map_err(OAuthTokenError::transport)?;
-    let response = connection.send(request).await.map_err(OAuthTokenError::transport)?;
+    let response = connection
+        .send(request)
+        .await
+        .map_err(OAuthTokenError::transport)?;
     let (result, ttl) = parse_token_response(response, secret).await?;
     let fetched_at = Instant::now();
     let expires_at = fetched_at.checked_add(ttl).unwrap_or(fetched_at);
     let accepted = result.is_ok().then(|| secret.clone());
-    Ok(CachedToken { result, secret: secret.clone(), accepted, fetched_at, expires_at })
+    Ok(CachedToken {
+        result,
+        secret: secret.clone(),
+        accepted,
+        fetched_at,
+        expires_at,
+    })
 }
 
 /// Parses the response into a token or a rejection, and how long to cache it.
@@ -189,12 +223,27 @@ async fn parse_token_response(
     secret: &Secret,
 ) -> Result<(Result<Secret, OAuthTokenError>, Duration), OAuthTokenError> {
     let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN).collect().await;
-    let body = Zeroizing::new(body.map_err(OAuthTokenError::transport)?.to_bytes().to_vec());
-    let Ok(TokenResponse { access_token, expires_in, error }) = serde_json::from_slice(&body) else {
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN)
+        .collect()
+        .await;
+    let body = Zeroizing::new(
+        body.map_err(OAuthTokenError::transport)?
+            .to_bytes()
+            .to_vec(),
+    );
+    let Ok(TokenResponse {
+        access_token,
+        expires_in,
+        error,
+    }) = serde_json::from_slice(&body)
+    else {
         return Err(OAuthTokenError::InvalidBody(status));
     };
-    match access_token.map(String::into_bytes).map(Zeroizing::new).filter(|_| status.is_success()) {
+    match access_token
+        .map(String::into_bytes)
+        .map(Zeroizing::new)
+        .filter(|_| status.is_success())
+    {
         Some(token) => {
             let seconds = match &expires_in {
                 Some(Value::String(text)) => text.trim().parse().ok(),
@@ -202,11 +251,19 @@ async fn parse_token_response(
                 None => None,
             };
             let ttl = seconds.and_then(|ttl: f64| Duration::try_from_secs_f64(ttl * 0.9).ok());
-            Ok((Ok(secret.with_derived_value(token.into())), ttl.unwrap_or(DEFAULT_TTL)))
+            Ok((
+                Ok(secret.with_derived_value(token.into())),
+                ttl.unwrap_or(DEFAULT_TTL),
+            ))
         }
         None => {
-            let rejection = OAuthTokenError::Rejected(describe_token_rejection(status, error.as_deref()));
-            if status.is_client_error() { Ok((Err(rejection), REJECTION_TTL)) } else { Err(rejection) }
+            let rejection =
+                OAuthTokenError::Rejected(describe_token_rejection(status, error.as_deref()));
+            if status.is_client_error() {
+                Ok((Err(rejection), REJECTION_TTL))
+            } else {
+                Err(rejection)
+            }
         }
     }
 }
@@ -231,7 +288,10 @@ mod tests {
     #[test]
     fn slot_of_a_deleted_secret_is_dropped() {
         let cache = AccessTokenCache::default();
-        cache.0.lock().insert((Secret::for_test("a").name().clone(), String::new()), Arc::default());
+        cache.0.lock().insert(
+            (Secret::for_test("a").name().clone(), String::new()),
+            Arc::default(),
+        );
         for exists in [true, false] {
             cache.retain_secrets(|_| exists);
             assert_eq!(cache.0.lock().len(), usize::from(exists));

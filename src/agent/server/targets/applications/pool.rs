@@ -93,7 +93,8 @@ impl ConnectionPool {
                     last_used.elapsed() < IDLE_TIMEOUT && connection.is_ready()
                 });
             }
-            idle.connections.retain(|_, connections| !connections.is_empty());
+            idle.connections
+                .retain(|_, connections| !connections.is_empty());
             if idle.connections.is_empty() {
                 idle.has_sweeper = false;
                 return;

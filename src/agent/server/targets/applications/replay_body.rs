@@ -42,14 +42,19 @@ struct Recording<B> {
 }
 
 pub(super) fn record_body<B>(source: B) -> (RecordedBody<B>, BodyRecorder<B>) {
-    let recording =
-        Arc::new(Mutex::new(Recording { source: Some(source), chunks: Some(VecDeque::new()), waker: None }));
+    let recording = Arc::new(Mutex::new(Recording {
+        source: Some(source),
+        chunks: Some(VecDeque::new()),
+        waker: None,
+    }));
     (RecordedBody(recording.clone()), BodyRecorder(recording))
 }
 
 /// Returns whether the body is known to be small enough for a replay.
 pub(super) fn is_small(body: &impl Body) -> bool {
-    body.size_hint().upper().is_some_and(|len| len <= MAX_REPLAY_LEN as u64)
+    body.size_hint()
+        .upper()
+        .is_some_and(|len| len <= MAX_REPLAY_LEN as u64)
 }
 
 impl<B> BodyRecorder<B> {
@@ -59,7 +64,10 @@ impl<B> BodyRecorder<B> {
         if let Some(waker) = recording.waker.take() {
             waker.wake();
         }
-        Some(ReplayedBody { chunks: recording.chunks.take()?, rest: recording.source.take() })
+        Some(ReplayedBody {
+            chunks: recording.chunks.take()?,
+            rest: recording.source.take(),
+        })
     }
 }
 
@@ -78,7 +86,9 @@ impl<B: Body<Data = Bytes> + Unpin> Body for RecordedBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let mut recording = self.0.lock();
-        let Some(source) = &mut recording.source else { return Poll::Ready(None) };
+        let Some(source) = &mut recording.source else {
+            return Poll::Ready(None);
+        };
         let Poll::Ready(frame) = Pin::new(source).poll_frame(cx) else {
             recording.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -102,7 +112,11 @@ impl<B: Body<Data = Bytes> + Unpin> Body for RecordedBody<B> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.lock().source.as_ref().map_or_else(|| SizeHint::with_exact(0), B::size_hint)
+        self.0
+            .lock()
+            .source
+            .as_ref()
+            .map_or_else(|| SizeHint::with_exact(0), B::size_hint)
     }
 }
 
@@ -127,7 +141,10 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ReplayedBody<B> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.rest.as_ref().map_or(Some(0), |rest| rest.size_hint().exact());
+        let rest = self
+            .rest
+            .as_ref()
+            .map_or(Some(0), |rest| rest.size_hint().exact());
         let len = rest.map(|rest| rest + total_len(&self.chunks) as u64);
         len.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
@@ -147,24 +164,34 @@ mod tests {
 
     /// Sends `sent` of the chunks, and then returns the replay.
     async fn replay_after(chunks: &[&[u8]], sent: usize) -> Option<Bytes> {
-        let frames =
-            chunks.iter().map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))));
+        let frames = chunks
+            .iter()
+            .map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))));
         let (mut body, recorder) = record_body(StreamBody::new(futures_util::stream::iter(frames)));
         for _ in 0..sent {
             body.frame().await;
         }
         let replayed = recorder.replay()?;
-        assert!(body.frame().await.is_none(), "the first request gets nothing more");
+        assert!(
+            body.frame().await.is_none(),
+            "the first request gets nothing more"
+        );
         Some(replayed.collect().await.unwrap().to_bytes())
     }
 
     #[tokio::test]
     async fn replay_is_the_whole_body_or_is_refused() {
         for sent in 0..=4 {
-            assert_eq!(replay_after(&[b"a", b"bc", b"d"], sent).await.unwrap(), "abcd");
+            assert_eq!(
+                replay_after(&[b"a", b"bc", b"d"], sent).await.unwrap(),
+                "abcd"
+            );
         }
         let large = vec![0; MAX_REPLAY_LEN];
-        assert_eq!(replay_after(&[&large, b"x"], 1).await.unwrap().len(), MAX_REPLAY_LEN + 1);
+        assert_eq!(
+            replay_after(&[&large, b"x"], 1).await.unwrap().len(),
+            MAX_REPLAY_LEN + 1
+        );
         assert_eq!(replay_after(&[&large, b"x"], 2).await, None);
     }
 }

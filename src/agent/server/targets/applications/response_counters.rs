@@ -18,13 +18,15 @@ pub(super) struct ResponseCounters {
 
 impl ResponseCounters {
     pub(super) fn new(resource: &str) -> Self {
-        Self { resource: resource.to_owned(), counters: Default::default() }
+        Self {
+            resource: resource.to_owned(),
+            counters: Default::default(),
+        }
     }
 
     pub(super) fn record(&self, status: StatusCode) {
         let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1;
-        let register =
-            || counter!(REQUESTS_TOTAL, "resource" => self.resource.clone(), "status" => CLASSES[class]);
+        let register = || counter!(REQUESTS_TOTAL, "resource" => self.resource.clone(), "status" => CLASSES[class]);
         self.counters[class].get_or_init(register).increment(1);
     }
 }

@@ -89,7 +89,11 @@ impl CredentialRotations {
         if rotations.len() >= 2 * MAX_RESOURCES && !rotations.contains_key(&key) {
             rotations.pop_first();
         }
-        change(rotations.entry(key).or_insert_with(|| CredentialRotation::new(current.clone())))
+        change(
+            rotations
+                .entry(key)
+                .or_insert_with(|| CredentialRotation::new(current.clone())),
+        )
     }
 
     /// Forgets the values of every secret for which `exists` returns false.
@@ -121,9 +125,13 @@ impl CredentialRotation {
         self.expire_previous(now);
         let replaced = std::mem::replace(&mut self.current, latest.clone());
         let has_worked = self.trial == TrialState::Accepted;
-        let previous = self.previous.take().filter(|_| !has_worked).unwrap_or(replaced);
-        self.previous =
-            Some(previous).filter(|previous| previous != latest && latest.may_fall_back_to(previous));
+        let previous = self
+            .previous
+            .take()
+            .filter(|_| !has_worked)
+            .unwrap_or(replaced);
+        self.previous = Some(previous)
+            .filter(|previous| previous != latest && latest.may_fall_back_to(previous));
         self.trial = TrialState::Untried;
         self.challenges = 0;
         self.paused_until = None;
@@ -131,7 +139,10 @@ impl CredentialRotation {
     }
 
     fn expire_previous(&mut self, now: Instant) {
-        if self.accepted_at.is_some_and(|since| now.duration_since(since) >= PREVIOUS_RETENTION) {
+        if self
+            .accepted_at
+            .is_some_and(|since| now.duration_since(since) >= PREVIOUS_RETENTION)
+        {
             self.previous = None;
         }
     }
@@ -149,29 +160,50 @@ impl CredentialRotation {
             TrialState::Accepted => false,
             TrialState::Deferred { until } if now < until || !can_repeat => true,
             TrialState::Deferred { .. } | TrialState::Untried => {
-                self.trial = TrialState::Deferred { until: now + RETRY_DELAY };
+                self.trial = TrialState::Deferred {
+                    until: now + RETRY_DELAY,
+                };
                 false
             }
         };
         let current = self.current.clone();
         let probed_pause = self.paused_until;
         Some(match self.previous.clone() {
-            Some(first) if starts_with_previous => {
-                CredentialPlan { first, second: Some(current), starts_with_previous, probed_pause }
-            }
-            second => CredentialPlan { first: current, second, starts_with_previous: false, probed_pause },
+            Some(first) if starts_with_previous => CredentialPlan {
+                first,
+                second: Some(current),
+                starts_with_previous,
+                probed_pause,
+            },
+            second => CredentialPlan {
+                first: current,
+                second,
+                starts_with_previous: false,
+                probed_pause,
+            },
         })
     }
 
-    pub(super) fn record_outcome(&mut self, plan: &CredentialPlan, outcome: PlanOutcome, now: Instant) {
-        let planned = if plan.starts_with_previous { plan.second.as_ref() } else { Some(&plan.first) };
+    pub(super) fn record_outcome(
+        &mut self,
+        plan: &CredentialPlan,
+        outcome: PlanOutcome,
+        now: Instant,
+    ) {
+        let planned = if plan.starts_with_previous {
+            plan.second.as_ref()
+        } else {
+            Some(&plan.first)
+        };
         if planned != Some(&self.current) {
             return;
         }
         // A probe that was not rejected passes its turn on. Other requests cannot, so that a caller gets no
         // more than one rejection per pause.
-        if matches!(outcome, PlanOutcome::FirstAccepted | PlanOutcome::SecondAccepted)
-            && plan.probed_pause.is_some()
+        if matches!(
+            outcome,
+            PlanOutcome::FirstAccepted | PlanOutcome::SecondAccepted
+        ) && plan.probed_pause.is_some()
             && plan.probed_pause == self.paused_until
         {
             self.paused_until = Some(now);
@@ -183,7 +215,9 @@ impl CredentialRotation {
                 self.accepted_at = self.accepted_at.or(Some(now));
             }
             (false, PlanOutcome::SecondAccepted) => {
-                self.trial = TrialState::Deferred { until: now + RETRY_DELAY }
+                self.trial = TrialState::Deferred {
+                    until: now + RETRY_DELAY,
+                }
             }
             (false, PlanOutcome::BothRejected) if is_accepted => self.previous = None,
             (true, PlanOutcome::SecondAccepted) => {
@@ -191,7 +225,9 @@ impl CredentialRotation {
                 self.previous = None;
                 self.accepted_at = self.accepted_at.or(Some(now));
             }
-            (false, PlanOutcome::NoResponse) | (true, PlanOutcome::FirstRejected) if !is_accepted => {
+            (false, PlanOutcome::NoResponse) | (true, PlanOutcome::FirstRejected)
+                if !is_accepted =>
+            {
                 self.trial = TrialState::Untried;
             }
             _ => {}
@@ -213,7 +249,9 @@ impl CredentialRotation {
 
     /// Records that the application asked for a password again. Returns whether the password is now paused.
     pub(super) fn record_challenge(&mut self, url: u64, now: Instant) -> bool {
-        self.challenges = self.challenges.saturating_add(self.known_urls.contains(&url).into());
+        self.challenges = self
+            .challenges
+            .saturating_add(self.known_urls.contains(&url).into());
         if self.challenges >= MAX_CHALLENGES {
             self.paused_until = Some(now + RETRY_DELAY);
         }
@@ -226,8 +264,14 @@ mod tests {
     use super::*;
 
     /// Sends a request to a server that accepts `valid`. Returns whether that worked, and the number of 401s.
-    fn send(state: &mut CredentialRotation, valid: &[&str], can_repeat: bool, now: Instant) -> (bool, u32) {
-        let is_valid = |secret: &Secret| valid.iter().any(|value| Secret::for_test(value) == *secret);
+    fn send(
+        state: &mut CredentialRotation,
+        valid: &[&str],
+        can_repeat: bool,
+        now: Instant,
+    ) -> (bool, u32) {
+        let is_valid =
+            |secret: &Secret| valid.iter().any(|value| Secret::for_test(value) == *secret);
         let plan = state.plan(can_repeat, now).unwrap();
         let (outcome, result) = match plan.second.as_ref().filter(|_| can_repeat) {
             _ if is_valid(&plan.first) => (PlanOutcome::FirstAccepted, (true, 0)),
@@ -262,12 +306,21 @@ mod tests {
     fn new_value_is_tried_by_one_request_per_interval_and_then_replaces_the_old() {
         let now = Instant::now();
         let mut state = rotated_from_a_to_b(now);
-        let mut trials =
-            |now| (0..9).filter(|_| !state.plan(true, now).unwrap().starts_with_previous).count();
-        assert_eq!([trials(now), trials(now), trials(now + RETRY_DELAY)], [1, 0, 1]);
+        let mut trials = |now| {
+            (0..9)
+                .filter(|_| !state.plan(true, now).unwrap().starts_with_previous)
+                .count()
+        };
+        assert_eq!(
+            [trials(now), trials(now), trials(now + RETRY_DELAY)],
+            [1, 0, 1]
+        );
         let later = now + RETRY_DELAY * 2;
         assert_eq!(send(&mut state, &["a", "b"], true, later), (true, 0));
-        assert_eq!(send(&mut state, &["a"], true, later + PREVIOUS_RETENTION), (false, 1));
+        assert_eq!(
+            send(&mut state, &["a"], true, later + PREVIOUS_RETENTION),
+            (false, 1)
+        );
     }
 
     #[test]
@@ -276,7 +329,13 @@ mod tests {
         let mut state = CredentialRotation::new(Secret::for_test("a"));
         state.record_success(1, now);
         assert!((0..9).all(|_| !state.record_challenge(2, now)));
-        assert_eq!([state.record_challenge(1, now), state.record_challenge(1, now)], [false, true]);
+        assert_eq!(
+            [
+                state.record_challenge(1, now),
+                state.record_challenge(1, now)
+            ],
+            [false, true]
+        );
         let mut allowed = |now| (0..9).filter(|_| state.plan(true, now).is_some()).count();
         assert_eq!([allowed(now), allowed(now + RETRY_DELAY)], [0, 1]);
         state.observe(&Secret::for_test("b"), now);
@@ -291,7 +350,10 @@ mod tests {
             assert_eq!(send(&mut state, &["b"], true, now), (true, 0));
             assert_eq!(send(&mut state, &["a"], true, now), (true, 1));
             assert!(send(&mut state, &[last_valid], true, now + RETRY_DELAY).0);
-            assert_eq!(send(&mut state, &["a"], true, now + PREVIOUS_RETENTION), (false, 1));
+            assert_eq!(
+                send(&mut state, &["a"], true, now + PREVIOUS_RETENTION),
+                (false, 1)
+            );
         }
     }
 
@@ -306,7 +368,10 @@ mod tests {
         for exists in [true, false] {
             rotations.retain_secrets(|_| exists);
             rotations.update(&target, &new, |state| state.observe(&new, now));
-            assert_eq!(rotations.update(&target, &new, |state| state.previous.is_some()), exists);
+            assert_eq!(
+                rotations.update(&target, &new, |state| state.previous.is_some()),
+                exists
+            );
         }
     }
 
@@ -316,7 +381,13 @@ mod tests {
         let mut state = CredentialRotation::new(Secret::for_test("a"));
         state.record_success(1, now);
         let slow = state.plan(true, now).unwrap();
-        assert_eq!([state.record_challenge(1, now), state.record_challenge(1, now)], [false, true]);
+        assert_eq!(
+            [
+                state.record_challenge(1, now),
+                state.record_challenge(1, now)
+            ],
+            [false, true]
+        );
         state.record_outcome(&slow, PlanOutcome::FirstAccepted, now);
         state.record_success(2, now);
         assert!(state.plan(true, now).is_none());

@@ -24,9 +24,10 @@ use tokio::{
 use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
 use warren_net::{log_sampling::failed_session_sampler, sampled, tls::TlsFailure};
 use warren_protocols::http::{
-    CALLER_HEADER, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER, UnsafeRequest, UpstreamRoute,
-    error_header_value, has_unsupported_transfer_coding, is_service_failure, may_use_pooled_connection,
-    remove_header_all_spellings, sanitize_credentialed_request, uses_connection_bound_auth,
+    CALLER_HEADER, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER, UnsafeRequest,
+    UpstreamRoute, error_header_value, has_unsupported_transfer_coding, is_service_failure,
+    may_use_pooled_connection, remove_header_all_spellings, sanitize_credentialed_request,
+    uses_connection_bound_auth,
 };
 use warren_tunnel::{
     OpenResult, ResetReason, SessionError, SessionStream,
@@ -34,8 +35,8 @@ use warren_tunnel::{
 };
 
 use super::{
-    Application, ApplicationClient, ResourceSecrets, Upstream, UpstreamConnection, connection::Body,
-    credentials::RequestCredential, ntlm, response_counters::ResponseCounters,
+    Application, ApplicationClient, ResourceSecrets, Upstream, UpstreamConnection,
+    connection::Body, credentials::RequestCredential, ntlm, response_counters::ResponseCounters,
 };
 use crate::audit_log::AuditedSession;
 use crate::targets::logins::LoginFailure;
@@ -105,13 +106,18 @@ pub(super) struct ProxyState {
 
 impl ProxyState {
     pub(super) fn new(connection: UpstreamConnection) -> Self {
-        Self { connection: Some(connection), ..Self::default() }
+        Self {
+            connection: Some(connection),
+            ..Self::default()
+        }
     }
 }
 
 impl fmt::Debug for HttpSessionProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpSessionProxy").field("upstream", &self.upstream).finish_non_exhaustive()
+        f.debug_struct("HttpSessionProxy")
+            .field("upstream", &self.upstream)
+            .finish_non_exhaustive()
     }
 }
 
@@ -138,23 +144,35 @@ impl HttpSessionProxy {
                 .initial_stream_window_size(HTTP2_WINDOW)
                 .initial_connection_window_size(HTTP2_WINDOW);
             // The gateway closes the connection.
-            drop(builder.serve_connection(TokioIo::new(session), service).await);
+            drop(
+                builder
+                    .serve_connection(TokioIo::new(session), service)
+                    .await,
+            );
             SpliceOutcome::Finished
         } else {
             let mut builder = http1::Builder::new();
             // The agent's config file may define the folder or commands differently by the next request.
             builder.keep_alive(proxy.upstream.application().is_some());
             builder.preserve_header_case(true).auto_date_header(false);
-            builder.max_headers(MAX_HEADERS).max_buf_size(MAX_BUFFER_LEN);
+            builder
+                .max_headers(MAX_HEADERS)
+                .max_buf_size(MAX_BUFFER_LEN);
             let mut connection = builder.serve_connection(TokioIo::new(session), service);
             let served = poll_fn(|cx| connection.poll_without_shutdown(cx)).await;
             let parts = connection.into_parts();
-            proxy.close_or_relay_upgrade(parts.io.into_inner(), parts.read_buf, served).await
+            proxy
+                .close_or_relay_upgrade(parts.io.into_inner(), parts.read_buf, served)
+                .await
         };
         if proxy.may_pool {
             proxy.return_connection_to_pool();
         }
-        SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
+        SpliceReport {
+            to_socket: meter.received(),
+            from_socket: meter.sent(),
+            end,
+        }
     }
 
     async fn close_or_relay_upgrade(
@@ -182,7 +200,11 @@ impl HttpSessionProxy {
             };
             let reason = ResetReason::TargetReset;
             session.reset(reason, &detail);
-            return SpliceOutcome::Session(SessionError { reason, detail, by_peer: false });
+            return SpliceOutcome::Session(SessionError {
+                reason,
+                detail,
+                by_peer: false,
+            });
         }
         let upgrade = self.state.lock().upgrade.take();
         let Some(upgrade) = upgrade else {
@@ -194,7 +216,8 @@ impl HttpSessionProxy {
             application.write_all(&buffered).await?;
             copy_bidirectional(&mut session, &mut application).await
         };
-        copy.await.map_or_else(SpliceOutcome::Socket, |_| SpliceOutcome::Finished)
+        copy.await
+            .map_or_else(SpliceOutcome::Socket, |_| SpliceOutcome::Finished)
     }
 
     async fn handle_request(
@@ -204,7 +227,10 @@ impl HttpSessionProxy {
     ) -> Result<Response<Body>, StaleSession> {
         let (mut head, body) = request.into_parts();
         let later_id = head.headers.remove(SESSION_HEADER);
-        let session = later_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or(first_id);
+        let session = later_id
+            .as_ref()
+            .and_then(|id| id.to_str().ok())
+            .unwrap_or(first_id);
         let sampler = failed_session_sampler(head.headers.contains_key(CALLER_HEADER));
         if let Some(rewriter) = &self.fallback_rewriter {
             rewriter.readdress_request(&mut head, self.is_http2);
@@ -212,19 +238,29 @@ impl HttpSessionProxy {
         let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
         let (secrets, retryable) = match is_first {
             true => (self.secrets.clone(), self.may_retry),
-            false => (self.reload_secrets().await?, may_use_pooled_connection(&head)),
+            false => (
+                self.reload_secrets().await?,
+                may_use_pooled_connection(&head),
+            ),
         };
         if let Some(audit) = &self.audit {
             audit.record_request(head.method.as_str(), head.uri.path());
         }
-        let has_ntlm = self.upstream.application().is_some_and(|app| app.http.has_ntlm());
+        let has_ntlm = self
+            .upstream
+            .application()
+            .is_some_and(|app| app.http.has_ntlm());
         let mut must_close = has_ntlm || uses_connection_bound_auth(&head.headers);
         let retryable = retryable && body.is_end_stream();
         let application = self.upstream.application();
-        let result = match application.map_or(Ok(()), |app| secrets.check_request(&app.key.target, &head)) {
-            Ok(()) => self.send_with_rotation(head, body, &secrets, retryable).await,
-            Err(refusal) => Err(refusal.into()),
-        };
+        let result =
+            match application.map_or(Ok(()), |app| secrets.check_request(&app.key.target, &head)) {
+                Ok(()) => {
+                    self.send_with_rotation(head, body, &secrets, retryable)
+                        .await
+                }
+                Err(refusal) => Err(refusal.into()),
+            };
         must_close |= self.state.lock().must_close;
         let mut response = match result {
             Ok(mut response) => {
@@ -238,7 +274,9 @@ impl HttpSessionProxy {
                 }
                 if let (StatusCode::UNAUTHORIZED, Some(HttpCredentials::OAuth(account))) = (
                     response.status(),
-                    self.upstream.application().and_then(|app| app.http.credentials.as_ref()),
+                    self.upstream
+                        .application()
+                        .and_then(|app| app.http.credentials.as_ref()),
                 ) {
                     self.applications.tokens.invalidate_unless_recent(account);
                 }
@@ -259,10 +297,17 @@ impl HttpSessionProxy {
             }
         };
         self.counters.record(response.status());
-        let is_last =
-            must_close || self.state.lock().connection.as_ref().is_some_and(UpstreamConnection::is_expired);
+        let is_last = must_close
+            || self
+                .state
+                .lock()
+                .connection
+                .as_ref()
+                .is_some_and(UpstreamConnection::is_expired);
         if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         self.state.lock().must_close = must_close;
         Ok(response)
@@ -272,17 +317,35 @@ impl HttpSessionProxy {
     /// policy or the TLS secrets have changed.
     async fn reload_secrets(&self) -> Result<ResourceSecrets, StaleSession> {
         let Application { http, key } = self.upstream.application().ok_or(StaleSession)?;
-        let current = self.applications.build_application(&key.resource, &key.target, http, self.is_http2);
-        let tls = self.state.lock().connection.as_ref().ok_or(StaleSession)?.tls_info().clone();
+        let current =
+            self.applications
+                .build_application(&key.resource, &key.target, http, self.is_http2);
+        let tls = self
+            .state
+            .lock()
+            .connection
+            .as_ref()
+            .ok_or(StaleSession)?
+            .tls_info()
+            .clone();
         if !(self.is_current)() || current.key != *key {
             return Err(StaleSession);
         }
-        let unchecked = self.state.lock().connection.as_mut().and_then(|idle| idle.reuse(self.time_limit));
+        let unchecked = self
+            .state
+            .lock()
+            .connection
+            .as_mut()
+            .and_then(|idle| idle.reuse(self.time_limit));
         if !self.applications.is_current_address(key, unchecked).await {
             self.state.lock().must_close = true;
             return Err(StaleSession);
         }
-        let secrets = self.applications.read_secrets(&current).await.map_err(|_| StaleSession)?;
+        let secrets = self
+            .applications
+            .read_secrets(&current)
+            .await
+            .map_err(|_| StaleSession)?;
         let authorizing = self.applications.release_request_credential(
             &current,
             &secrets,
@@ -306,18 +369,29 @@ impl HttpSessionProxy {
     ) -> Result<Response<Incoming>, RequestError> {
         let prepared = match self.credentialed_route() {
             Some(route) => {
-                let length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
+                let length = if body.is_end_stream() {
+                    Some(0)
+                } else {
+                    body.size_hint().exact()
+                };
                 Some(sanitize_credentialed_request(&mut head, length, route)?)
             }
             None => None,
         };
-        let authority = prepared.as_ref().map(|prepared| prepared.authority.as_str());
+        let authority = prepared
+            .as_ref()
+            .map(|prepared| prepared.authority.as_str());
         let retry_head = may_retry.then(|| head.clone());
         let connection = self.state.lock().connection.take();
-        let mut connection = connection
-            .ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
-        self.state.lock().must_close |= prepared.as_ref().is_some_and(|prepared| prepared.closes_connection);
-        let result = self.send_with_site_credentials(&mut connection, head, body, secrets, authority).await;
+        let mut connection = connection.ok_or_else(|| {
+            RequestError::Upstream("the upstream connection is closed".to_owned())
+        })?;
+        self.state.lock().must_close |= prepared
+            .as_ref()
+            .is_some_and(|prepared| prepared.closes_connection);
+        let result = self
+            .send_with_site_credentials(&mut connection, head, body, secrets, authority)
+            .await;
         // Some servers send a 408 when they close an idle connection, and it can cross the request.
         let was_closed = match &result {
             Ok(response) => {
@@ -334,11 +408,21 @@ impl HttpSessionProxy {
             Some(head) => {
                 // A new session can try other targets and agents, and reports why they failed.
                 let reconnected =
-                    self.applications.connect_upstream(&self.upstream, secrets, self.time_limit);
+                    self.applications
+                        .connect_upstream(&self.upstream, secrets, self.time_limit);
                 let mut connection = reconnected.await.map_err(|_| StaleSession)?;
-                let empty = Empty::new().map_err(|never: Infallible| match never {}).boxed_unsync();
+                let empty = Empty::new()
+                    .map_err(|never: Infallible| match never {})
+                    .boxed_unsync();
                 (
-                    self.send_with_site_credentials(&mut connection, head, empty, secrets, authority).await?,
+                    self.send_with_site_credentials(
+                        &mut connection,
+                        head,
+                        empty,
+                        secrets,
+                        authority,
+                    )
+                    .await?,
                     connection,
                 )
             }
@@ -379,7 +463,13 @@ impl HttpSessionProxy {
                 let tls = connection.tls_info().clone();
                 let peer = tls.peer.as_ref();
                 self.applications
-                    .release_request_credential(application, secrets, peer, authority, self.time_limit)
+                    .release_request_credential(
+                        application,
+                        secrets,
+                        peer,
+                        authority,
+                        self.time_limit,
+                    )
                     .await?
             }
             None => None,
@@ -387,7 +477,8 @@ impl HttpSessionProxy {
         let credential = match site_credential {
             Some(RequestCredential::Header(name, value)) => Some((name, Some(value))),
             Some(RequestCredential::Ntlm(account)) => {
-                let login = timeout(self.time_limit, ntlm::log_in(connection, &head, &account)).await;
+                let login =
+                    timeout(self.time_limit, ntlm::log_in(connection, &head, &account)).await;
                 let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
                 let value = login.map_err(|error| RequestError::Upstream(error.to_string()))?;
                 Some((header::AUTHORIZATION, value))
@@ -412,13 +503,19 @@ impl HttpSessionProxy {
 
     /// Returns the connection to the pool if it can be reused.
     fn return_connection_to_pool(&self) {
-        let ProxyState { connection, upgrade: None, must_close: false, .. } =
-            std::mem::take(&mut *self.state.lock())
+        let ProxyState {
+            connection,
+            upgrade: None,
+            must_close: false,
+            ..
+        } = std::mem::take(&mut *self.state.lock())
         else {
             return;
         };
         // Only connections to applications are pooled.
-        let Some((mut connection, app)) = connection.zip(self.upstream.application()) else { return };
+        let Some((mut connection, app)) = connection.zip(self.upstream.application()) else {
+            return;
+        };
         let key = app.key.clone();
         let pool = self.applications.pool.clone();
         if connection.is_ready() {
@@ -456,20 +553,27 @@ impl RequestError {
         let (status, reason) = match self {
             Self::Unsafe(UnsafeRequest::Method) => (StatusCode::METHOD_NOT_ALLOWED, "application"),
             Self::Unsafe(UnsafeRequest::Target) => (StatusCode::BAD_REQUEST, "application"),
-            Self::Login(LoginFailure::NotAllowed(_)) => {
-                (StatusCode::BAD_GATEWAY, OpenResult::SecretNotAllowed.as_str())
-            }
+            Self::Login(LoginFailure::NotAllowed(_)) => (
+                StatusCode::BAD_GATEWAY,
+                OpenResult::SecretNotAllowed.as_str(),
+            ),
             Self::Login(failure) if failure.open_result() == OpenResult::Timeout => {
                 (StatusCode::GATEWAY_TIMEOUT, "application")
             }
-            Self::Login(_) | Self::Upstream(_) | Self::Stale(_) => (StatusCode::BAD_GATEWAY, "application"),
+            Self::Login(_) | Self::Upstream(_) | Self::Stale(_) => {
+                (StatusCode::BAD_GATEWAY, "application")
+            }
         };
         let text = format!("upstream request to {upstream} failed: {self}\n");
         let message = error_header_value(text.trim());
-        let body = Full::new(Bytes::from(text)).map_err(|never: Infallible| match never {}).boxed_unsync();
+        let body = Full::new(Bytes::from(text))
+            .map_err(|never: Infallible| match never {})
+            .boxed_unsync();
         let mut response = Response::new(body);
         *response.status_mut() = status;
-        response.headers_mut().insert("warren-reason", HeaderValue::from_static(reason));
+        response
+            .headers_mut()
+            .insert("warren-reason", HeaderValue::from_static(reason));
         response.headers_mut().insert(ERROR_HEADER, message);
         response
     }

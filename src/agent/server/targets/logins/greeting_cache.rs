@@ -38,7 +38,8 @@ impl GreetingCache {
     pub(crate) async fn get(&self, target: &Target, has_health_checks: bool) -> Option<Bytes> {
         let mut greetings = self.0.subscribe();
         let key = target.to_string();
-        let cached = greetings.wait_for(|greetings| !has_health_checks || greetings.contains_key(&key));
+        let cached =
+            greetings.wait_for(|greetings| !has_health_checks || greetings.contains_key(&key));
         let greetings = timeout(FIRST_CHECK_TIMEOUT, cached).await.ok()?.ok()?;
         greetings.get(&key).cloned()
     }
@@ -57,7 +58,10 @@ mod tests {
         assert_eq!(cache.get(&target, false).now_or_never(), Some(None));
         assert_eq!(cache.get(&target, true).now_or_never(), None);
         cache.record_failed_check(&target);
-        assert_eq!(cache.get(&target, true).now_or_never(), Some(Some(Bytes::new())));
+        assert_eq!(
+            cache.get(&target, true).now_or_never(),
+            Some(Some(Bytes::new()))
+        );
         cache.insert(&target, "hello".into());
         cache.record_failed_check(&target);
         assert_eq!(cache.get(&target, true).await.unwrap(), "hello");

@@ -123,11 +123,18 @@ impl PasswordHistory {
         current: &Secret,
         now: Instant,
     ) -> Result<PasswordChoice, ServerError> {
-        self.rejected.retain(|record| record.expires_at.is_none_or(|expires_at| now < expires_at));
-        let accepted = self.accepted.iter().find(|record| record.is_for(account, current));
+        self.rejected
+            .retain(|record| record.expires_at.is_none_or(|expires_at| now < expires_at));
+        let accepted = self
+            .accepted
+            .iter()
+            .find(|record| record.is_for(account, current));
         let accepted = accepted.map(|record| &record.password);
         let rejection_of = |password: &Secret| {
-            let mut records = self.rejected.iter().filter(|record| record.scope.covers(scope));
+            let mut records = self
+                .rejected
+                .iter()
+                .filter(|record| record.scope.covers(scope));
             records.find(|record| record.account == *account && record.password == *password)
         };
         let (password, status) = match (rejection_of(current), accepted) {
@@ -140,14 +147,21 @@ impl PasswordHistory {
             }
             (Some(rejected), _) => return Err(rejected.error.clone()),
         };
-        Ok(PasswordChoice { password: password.clone(), status })
+        Ok(PasswordChoice {
+            password: password.clone(),
+            status,
+        })
     }
 
     /// Returns the earlier value of `current` that the server last accepted, if it may be used. Only for servers
     /// whose rejections have no database scope.
     pub(super) fn previous(&self, account: &AccountKey, current: &Secret) -> Option<&Secret> {
-        let accepted = self.accepted.iter().find(|record| record.is_for(account, current))?;
-        Some(&accepted.password).filter(|previous| *previous != current && current.may_fall_back_to(previous))
+        let accepted = self
+            .accepted
+            .iter()
+            .find(|record| record.is_for(account, current))?;
+        Some(&accepted.password)
+            .filter(|previous| *previous != current && current.may_fall_back_to(previous))
     }
 
     /// Returns what `targets` have answered to `password` for `user`, or `None` if none of them has received it.
@@ -157,22 +171,35 @@ impl PasswordHistory {
         targets: &[String],
         password: &Secret,
     ) -> Option<AccountResult> {
-        let is_shared = |account: &AccountKey| account.user == user && targets.contains(&account.target);
-        if self.accepted.iter().any(|record| record.password == *password && is_shared(&record.account)) {
+        let is_shared =
+            |account: &AccountKey| account.user == user && targets.contains(&account.target);
+        if self
+            .accepted
+            .iter()
+            .any(|record| record.password == *password && is_shared(&record.account))
+        {
             return Some(AccountResult::Accepted);
         }
-        let rejected =
-            self.rejected.iter().find(|record| record.password == *password && is_shared(&record.account))?;
-        Some(AccountResult::Rejected { target: rejected.account.target.clone() })
+        let rejected = self
+            .rejected
+            .iter()
+            .find(|record| record.password == *password && is_shared(&record.account))?;
+        Some(AccountResult::Rejected {
+            target: rejected.account.target.clone(),
+        })
     }
 
     /// Returns the trial of `password` for `user`, which starts at `now` if the value is new.
     pub(super) fn trial(&mut self, user: &str, password: &Secret, now: Instant) -> &PasswordTrial {
-        if let Some(index) = self.trials.iter().position(|old| old.user == user && old.password == *password)
+        if let Some(index) = self
+            .trials
+            .iter()
+            .position(|old| old.user == user && old.password == *password)
         {
             return &self.trials[index];
         }
-        self.trials.retain(|old| old.user != user || old.password.name() != password.name());
+        self.trials
+            .retain(|old| old.user != user || old.password.name() != password.name());
         let trial = PasswordTrial {
             user: user.to_owned(),
             password: password.clone(),
@@ -185,7 +212,10 @@ impl PasswordHistory {
 
     pub(super) fn record_accepted(&mut self, account: AccountKey, password: Secret) {
         // If the password was known to work, another success says nothing about a database that rejected it.
-        let was_accepted = self.accepted.iter().any(|old| old.account == account && old.password == password);
+        let was_accepted = self
+            .accepted
+            .iter()
+            .any(|old| old.account == account && old.password == password);
         self.rejected.retain(|old| {
             old.account != account
                 || old.password != password
@@ -208,7 +238,8 @@ impl PasswordHistory {
         // If the server's password has changed, its rejections of other values no longer count.
         let has_changed = self.accepted.iter().any(is_same);
         for trial in &mut self.trials {
-            let is_successor = trial.password.name() == password.name() && trial.password != password;
+            let is_successor =
+                trial.password.name() == password.name() && trial.password != password;
             trial.is_previous_rejected |= has_changed && is_successor && trial.user == account.user;
         }
         if scope.database.is_none() {
@@ -224,32 +255,47 @@ impl PasswordHistory {
         });
         // Callers can name any number of databases, which must not evict the other records.
         if self.rejected.len() == MAX_RECORDS
-            && let Some(index) = self.rejected.iter().position(|old| old.scope.database.is_some())
+            && let Some(index) = self
+                .rejected
+                .iter()
+                .position(|old| old.scope.database.is_some())
         {
             self.rejected.remove(index);
         }
-        let record = RejectedPassword { account, scope, password, error, expires_at: retry_at };
+        let record = RejectedPassword {
+            account,
+            scope,
+            password,
+            error,
+            expires_at: retry_at,
+        };
         push_bounded(&mut self.rejected, record);
     }
 
     /// Forgets the values of every secret for which `exists` returns false.
     pub(super) fn retain_secrets(&mut self, exists: impl Fn(&Name) -> bool) {
-        self.accepted.retain(|record| exists(record.password.name()));
-        self.rejected.retain(|record| exists(record.password.name()));
+        self.accepted
+            .retain(|record| exists(record.password.name()));
+        self.rejected
+            .retain(|record| exists(record.password.name()));
         self.trials.retain(|record| exists(record.password.name()));
     }
 
     /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
     /// password only once.
     pub(super) fn attempt_lock(&mut self, account: &AccountKey) -> Arc<AsyncMutex<()>> {
-        self.attempt_locks.get_or_insert(account.clone(), AsyncMutex::default())
+        self.attempt_locks
+            .get_or_insert(account.clone(), AsyncMutex::default())
     }
 }
 
 impl AccountKey {
     /// Returns the key of the lock that `user` has across all targets.
     pub(super) fn for_all_targets(user: &str) -> Self {
-        Self { target: String::new(), user: user.to_owned() }
+        Self {
+            target: String::new(),
+            user: user.to_owned(),
+        }
     }
 }
 
@@ -279,10 +325,16 @@ mod tests {
 
     use super::*;
 
-    const DEFAULT: LoginScope = LoginScope { tls: None, database: None };
+    const DEFAULT: LoginScope = LoginScope {
+        tls: None,
+        database: None,
+    };
 
     fn account(target: &str) -> AccountKey {
-        AccountKey { target: target.to_owned(), user: "orders".to_owned() }
+        AccountKey {
+            target: target.to_owned(),
+            user: "orders".to_owned(),
+        }
     }
 
     fn error() -> ServerError {
@@ -305,15 +357,26 @@ mod tests {
         secret: &str,
         server: &str,
     ) -> (bool, usize) {
-        let scope = LoginScope { tls: None, database };
+        let scope = LoginScope {
+            tls: None,
+            database,
+        };
         let account = account("dc:636");
         let mut rejections = 0;
-        while let Ok(choice) = history.choose(&account, &scope, &Secret::for_test(secret), Instant::now()) {
+        while let Ok(choice) =
+            history.choose(&account, &scope, &Secret::for_test(secret), Instant::now())
+        {
             if choice.password == Secret::for_test(server) {
                 history.record_accepted(account, choice.password);
                 return (true, rejections);
             }
-            history.record_rejected(account.clone(), scope.clone(), choice.password, error(), None);
+            history.record_rejected(
+                account.clone(),
+                scope.clone(),
+                choice.password,
+                error(),
+                None,
+            );
             rejections += 1;
         }
         (false, rejections)
@@ -324,14 +387,26 @@ mod tests {
         // The secret, the server's password, and the expected result of the next login.
         let secret_first = [("b", "a", (true, 1)), ("b", "b", (true, 1))];
         let server_first = [("a", "b", (false, 1)), ("b", "b", (true, 0))];
-        let typo = [("x", "a", (true, 1)), ("x", "b", (false, 2)), ("b", "b", (true, 0))];
-        let rollback = [("b", "b", (true, 0)), ("b", "a", (false, 1)), ("a", "a", (true, 0))];
+        let typo = [
+            ("x", "a", (true, 1)),
+            ("x", "b", (false, 2)),
+            ("b", "b", (true, 0)),
+        ];
+        let rollback = [
+            ("b", "b", (true, 0)),
+            ("b", "a", (false, 1)),
+            ("a", "a", (true, 0)),
+        ];
         for steps in [&secret_first[..], &server_first, &typo, &rollback] {
             let mut history = PasswordHistory::default();
             assert_eq!(log_in(&mut history, "a", "a"), (true, 0));
             for &(secret, server, expected) in steps {
                 assert_eq!(log_in(&mut history, secret, server), expected, "{steps:?}");
-                assert_eq!(log_in(&mut history, secret, server), (expected.0, 0), "{steps:?}");
+                assert_eq!(
+                    log_in(&mut history, secret, server),
+                    (expected.0, 0),
+                    "{steps:?}"
+                );
             }
         }
     }
@@ -365,7 +440,10 @@ mod tests {
         assert_eq!(log_in(&mut history, "a", "a"), (true, 0));
         for rejections in [1, 0] {
             for database in [1, 2] {
-                assert_eq!(log_in_to(&mut history, Some(database), "a", "other"), (false, rejections));
+                assert_eq!(
+                    log_in_to(&mut history, Some(database), "a", "other"),
+                    (false, rejections)
+                );
             }
         }
         assert_eq!(log_in_to(&mut history, Some(3), "a", "a"), (true, 0));
@@ -383,9 +461,18 @@ mod tests {
         let secret = Secret::for_test;
         let mut history = PasswordHistory::default();
         let now = Instant::now();
-        history.record_rejected(account("db:5432"), DEFAULT, secret("old"), error(), Some(now + RETRY_DELAY));
-        let mut rejection =
-            |target, value, now| history.choose(&account(target), &DEFAULT, &secret(value), now).err();
+        history.record_rejected(
+            account("db:5432"),
+            DEFAULT,
+            secret("old"),
+            error(),
+            Some(now + RETRY_DELAY),
+        );
+        let mut rejection = |target, value, now| {
+            history
+                .choose(&account(target), &DEFAULT, &secret(value), now)
+                .err()
+        };
         assert_eq!(rejection("db:5432", "old", now), Some(error()));
         assert_eq!(rejection("db:5432", "new", now), None);
         assert_eq!(rejection("db:5433", "old", now), None);
@@ -400,7 +487,10 @@ mod tests {
         history.record_rejected(account.clone(), DEFAULT, secret("old"), error(), None);
         history.record_rejected(account.clone(), DEFAULT, secret("typo"), error(), None);
         let later = Instant::now() + RETRY_DELAY * 10_000;
-        assert_eq!(history.choose(&account, &DEFAULT, &secret("old"), later), Err(error()));
+        assert_eq!(
+            history.choose(&account, &DEFAULT, &secret("old"), later),
+            Err(error())
+        );
     }
 
     #[test]
@@ -409,12 +499,26 @@ mod tests {
         let password = Secret::for_test("a");
         let targets = ["dc:636", "dc:3269"].map(String::from);
         history.record_rejected(account("dc:636"), DEFAULT, password.clone(), error(), None);
-        let rejected = AccountResult::Rejected { target: "dc:636".into() };
-        assert_eq!(history.account_result("orders", &targets, &password), Some(rejected));
-        assert_eq!(history.account_result("orders", &targets[1..], &password), None);
-        assert_eq!(history.account_result("orders", &targets, &Secret::for_test("b")), None);
+        let rejected = AccountResult::Rejected {
+            target: "dc:636".into(),
+        };
+        assert_eq!(
+            history.account_result("orders", &targets, &password),
+            Some(rejected)
+        );
+        assert_eq!(
+            history.account_result("orders", &targets[1..], &password),
+            None
+        );
+        assert_eq!(
+            history.account_result("orders", &targets, &Secret::for_test("b")),
+            None
+        );
         history.record_accepted(account("dc:3269"), password.clone());
-        assert_eq!(history.account_result("orders", &targets, &password), Some(AccountResult::Accepted));
+        assert_eq!(
+            history.account_result("orders", &targets, &password),
+            Some(AccountResult::Accepted)
+        );
     }
 
     #[test]

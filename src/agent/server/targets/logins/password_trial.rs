@@ -54,17 +54,28 @@ impl<'a> SharedAccount<'a> {
         let resources = view.state.config.resources.iter();
         Self {
             view,
-            resources: resources.filter(|(_, other)| other.login_target().is_some_and(is_same)).collect(),
+            resources: resources
+                .filter(|(_, other)| other.login_target().is_some_and(is_same))
+                .collect(),
         }
     }
 
     pub(super) fn targets(&self) -> Vec<String> {
-        self.resources.iter().flat_map(|(_, resource)| resource.targets()).map(ToString::to_string).collect()
+        self.resources
+            .iter()
+            .flat_map(|(_, resource)| resource.targets())
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Advises on the secret that was stored in the group at `stored_at_ms`, and that this agent first read at
     /// `first_seen`. Any agent's success outweighs the rejections.
-    pub(super) fn advise(&self, stored_at_ms: u64, first_seen: Instant, now: Instant) -> TrialAdvice {
+    pub(super) fn advise(
+        &self,
+        stored_at_ms: u64,
+        first_seen: Instant,
+        now: Instant,
+    ) -> TrialAdvice {
         let GroupView { me, quorum, .. } = self.view;
         if !quorum || self.is_accepted_on_any_agent(stored_at_ms) {
             return TrialAdvice::Try;
@@ -81,7 +92,9 @@ impl<'a> SharedAccount<'a> {
         }
         let until = first_seen + TURN * earlier_turns.min(MAX_TURNS);
         match rejected_on {
-            Some(agent) => TrialAdvice::Withhold { place: format!("on agent {agent}") },
+            Some(agent) => TrialAdvice::Withhold {
+                place: format!("on agent {agent}"),
+            },
             None if now < until => TrialAdvice::Wait { until },
             None => TrialAdvice::Try,
         }
@@ -89,7 +102,10 @@ impl<'a> SharedAccount<'a> {
 
     /// Returns whether another agent reports that a target has accepted this version of the secret.
     pub(super) fn is_accepted_on_any_agent(&self, stored_at_ms: u64) -> bool {
-        self.live_peers().any(|(id, _)| self.results_of(id, stored_at_ms).any(|result| result.is_accepted))
+        self.live_peers().any(|(id, _)| {
+            self.results_of(id, stored_at_ms)
+                .any(|result| result.is_accepted)
+        })
     }
 
     /// Returns the IDs and names of the other agents, except those that are down and cannot withdraw a result.
@@ -102,16 +118,26 @@ impl<'a> SharedAccount<'a> {
         peers.map(|(id, peer)| (*id, peer.name.as_str()))
     }
 
-    fn results_of(&self, agent: AgentId, stored_at_ms: u64) -> impl Iterator<Item = PasswordResult> {
-        let results =
-            self.checked_by(agent).filter_map(move |name| self.view.state.password_result(agent, name));
+    fn results_of(
+        &self,
+        agent: AgentId,
+        stored_at_ms: u64,
+    ) -> impl Iterator<Item = PasswordResult> {
+        let results = self
+            .checked_by(agent)
+            .filter_map(move |name| self.view.state.password_result(agent, name));
         results.filter(move |result| result.stored_at_ms == stored_at_ms)
     }
 
     /// Returns the resources on which `agent` runs health checks.
     fn checked_by(&self, agent: AgentId) -> impl Iterator<Item = &Name> {
-        let checked = self.resources.iter().filter(|(_, resource)| resource.probe != HealthCheckMode::Off);
-        checked.map(|(name, _)| *name).filter(move |name| self.view.state.selects(agent, name))
+        let checked = self
+            .resources
+            .iter()
+            .filter(|(_, resource)| resource.probe != HealthCheckMode::Off);
+        checked
+            .map(|(name, _)| *name)
+            .filter(move |name| self.view.state.selects(agent, name))
     }
 }
 
@@ -140,7 +166,13 @@ mod tests {
     }
 
     fn apply(state: &mut GroupState, command: GroupCommand) {
-        state.apply(&Proposal { request: RequestId(rand::random()), at_ms: 0, command }).unwrap();
+        state
+            .apply(&Proposal {
+                request: RequestId(rand::random()),
+                at_ms: 0,
+                command,
+            })
+            .unwrap();
     }
 
     fn group() -> GroupState {
@@ -155,31 +187,55 @@ mod tests {
             };
             apply(&mut state, join);
         }
-        let resources = GroupConfig::parse("test", CONFIG).unwrap().resources.into_iter();
+        let resources = GroupConfig::parse("test", CONFIG)
+            .unwrap()
+            .resources
+            .into_iter();
         testing::install(
             &mut state,
-            resources.map(|(name, resource)| testing::resource(name, resource)).collect(),
+            resources
+                .map(|(name, resource)| testing::resource(name, resource))
+                .collect(),
         );
         state
     }
 
-    fn report(state: &mut GroupState, number: u64, resource: &str, stored_at_ms: u64, is_accepted: bool) {
+    fn report(
+        state: &mut GroupState,
+        number: u64,
+        resource: &str,
+        stored_at_ms: u64,
+        is_accepted: bool,
+    ) {
         let change = HealthChange {
             member: agent(number),
             resource: resource.parse().ok(),
             status: HealthState::Up,
             detail: String::new(),
-            password: Some(PasswordResult { stored_at_ms, is_accepted }),
+            password: Some(PasswordResult {
+                stored_at_ms,
+                is_accepted,
+            }),
         };
-        apply(state, GroupCommand::Health { changes: vec![change] });
+        apply(
+            state,
+            GroupCommand::Health {
+                changes: vec![change],
+            },
+        );
     }
 
     /// Returns the advice to each agent on the resource `dir`, after `elapsed`.
     fn advice(state: &GroupState, quorum: bool, elapsed: Duration) -> [&'static str; 3] {
-        let server = state.config.resources[&"dir".parse::<Name>().unwrap()].login_target().unwrap();
+        let server = state.config.resources[&"dir".parse::<Name>().unwrap()]
+            .login_target()
+            .unwrap();
         let start = Instant::now();
         [1, 2, 3].map(|number| {
-            let view = GroupView { quorum, ..GroupView::new(agent(number), Arc::new(state.clone())) };
+            let view = GroupView {
+                quorum,
+                ..GroupView::new(agent(number), Arc::new(state.clone()))
+            };
             match SharedAccount::find(&view, server).advise(VERSION, start, start + elapsed) {
                 TrialAdvice::Try => "try",
                 TrialAdvice::Wait { .. } => "wait",
@@ -190,7 +246,10 @@ mod tests {
 
     #[test]
     fn agents_take_turns_unless_the_group_has_no_quorum() {
-        assert_eq!(advice(&group(), true, Duration::ZERO), ["try", "wait", "wait"]);
+        assert_eq!(
+            advice(&group(), true, Duration::ZERO),
+            ["try", "wait", "wait"]
+        );
         assert_eq!(advice(&group(), true, TURN), ["try", "try", "wait"]);
         assert_eq!(advice(&group(), false, Duration::ZERO), ["try"; 3]);
     }
@@ -200,9 +259,15 @@ mod tests {
         let mut state = group();
         report(&mut state, 1, "other", VERSION, false);
         report(&mut state, 1, "dir", VERSION - 1, false);
-        assert_eq!(advice(&state, true, Duration::ZERO), ["try", "wait", "wait"]);
+        assert_eq!(
+            advice(&state, true, Duration::ZERO),
+            ["try", "wait", "wait"]
+        );
         report(&mut state, 1, "catalog", VERSION, false);
-        assert_eq!(advice(&state, true, TURN * 1_000), ["try", "withhold", "withhold"]);
+        assert_eq!(
+            advice(&state, true, TURN * 1_000),
+            ["try", "withhold", "withhold"]
+        );
         assert_eq!(advice(&state, false, Duration::ZERO), ["try"; 3]);
         report(&mut state, 2, "dir", VERSION, true);
         assert_eq!(advice(&state, true, Duration::ZERO)[2], "try");

@@ -65,14 +65,17 @@ impl LoginContext {
     ) -> Self {
         // A rejection must not hide another resource's TLS error. Where servers lock accounts, it applies to
         // every resource, and backends negotiate TLS first.
-        let tls =
-            (!backend_for(resource.protocol).servers_lock_accounts()).then(|| resource.login.tls.clone());
+        let tls = (!backend_for(resource.protocol).servers_lock_accounts())
+            .then(|| resource.login.tls.clone());
         Self {
             logins: logins.clone(),
             configured: resource.clone(),
             current: resource.clone(),
             caller,
-            scope: LoginScope { tls, database: None },
+            scope: LoginScope {
+                tls,
+                database: None,
+            },
             dial_timeout,
             password: None,
             retries: 0,
@@ -117,18 +120,26 @@ impl LoginContext {
         };
         let target = self.current.target.to_string();
         Err(match error {
-            LoginError::Server(error) if error.cause == ErrorCause::Password => self.record_rejected(error),
+            LoginError::Server(error) if error.cause == ErrorCause::Password => {
+                self.record_rejected(error)
+            }
             LoginError::Server(error) => return Ok(Err(error)),
             LoginError::NotAllowed(refusal) => refusal.into(),
             LoginError::NotWritable => {
                 self.record_accepted();
-                LoginFailure::Check { target: self.current.target.clone(), source: CheckFailure::NotWritable }
+                LoginFailure::Check {
+                    target: self.current.target.clone(),
+                    source: CheckFailure::NotWritable,
+                }
             }
             LoginError::InvalidPreface(reason) => LoginFailure::InvalidPreface(reason),
             LoginError::Timeout(after) => LoginFailure::Timeout { target, after },
             LoginError::Context(error) => match error.downcast::<LoginFailure>() {
                 Ok(failure) => *failure,
-                Err(error) => LoginFailure::Login { target, source: LoginError::Context(error) },
+                Err(error) => LoginFailure::Login {
+                    target,
+                    source: LoginError::Context(error),
+                },
             },
             source => LoginFailure::Login { target, source },
         })
@@ -141,15 +152,24 @@ impl LoginContext {
 
     fn rejection_of(&self, password: Option<&Secret>, error: ServerError) -> LoginFailure {
         let target = self.configured.target.to_string();
-        LoginFailure::Rejected { target, user: self.user(password), error: Box::new(error) }
+        LoginFailure::Rejected {
+            target,
+            user: self.user(password),
+            error: Box::new(error),
+        }
     }
 
     fn record_accepted(&self) {
-        let Some(PasswordChoice { password, status }) = self.password.clone() else { return };
+        let Some(PasswordChoice { password, status }) = self.password.clone() else {
+            return;
+        };
         if status == PasswordStatus::Previous {
             metrics::count_previous_secret_use(password.name());
         }
-        self.logins.passwords.lock().record_accepted(self.account_key(), password);
+        self.logins
+            .passwords
+            .lock()
+            .record_accepted(self.account_key(), password);
     }
 
     fn record_rejected(&self, error: ServerError) -> LoginFailure {
@@ -190,11 +210,18 @@ impl LoginContext {
 
     pub(super) async fn dial(&self, target: &Target) -> Result<TcpStream, LoginFailure> {
         let source = self.caller.proxy_source.as_ref();
-        Ok(self.logins.targets.dial_for_caller(target, source, self.dial_timeout).await?)
+        Ok(self
+            .logins
+            .targets
+            .dial_for_caller(target, source, self.dial_timeout)
+            .await?)
     }
 
     /// Chooses the password for the next attempt. Bypasses the secret's cache if it leaves nothing to try.
-    async fn choose_password(&self, mut bypass_cache: bool) -> Result<PasswordChoice, LoginFailure> {
+    async fn choose_password(
+        &self,
+        mut bypass_cache: bool,
+    ) -> Result<PasswordChoice, LoginFailure> {
         loop {
             let current = self.load_password(bypass_cache).await?;
             match self.choose_current_or_previous(&current) {
@@ -206,19 +233,36 @@ impl LoginContext {
 
     fn choose_current_or_previous(&self, current: &Secret) -> Result<PasswordChoice, LoginFailure> {
         let account = self.account_key();
-        let choice = self.logins.passwords.lock().choose(&account, &self.scope, current, Instant::now());
+        let choice =
+            self.logins
+                .passwords
+                .lock()
+                .choose(&account, &self.scope, current, Instant::now());
         let choice = choice.map_err(|error| self.rejection_of(Some(current), error))?;
         if choice.status != PasswordStatus::Unconfirmed || !self.server_locks_accounts() {
             return Ok(choice);
         }
-        let previous = self.logins.passwords.lock().previous(&account, current).cloned();
-        match (self.logins.advise_on_password(&self.configured, current), previous) {
+        let previous = self
+            .logins
+            .passwords
+            .lock()
+            .previous(&account, current)
+            .cloned();
+        match (
+            self.logins.advise_on_password(&self.configured, current),
+            previous,
+        ) {
             // A caller does not wait for another agent's turn. Health checks have done so before they connect.
             (TrialAdvice::Try, _) | (TrialAdvice::Wait { .. }, None) => Ok(choice),
-            (_, Some(password)) => Ok(PasswordChoice { password, status: PasswordStatus::Previous }),
-            (TrialAdvice::Withhold { place }, None) => {
-                Err(LoginFailure::Withheld { target: account.target, user: self.user(Some(current)), place })
-            }
+            (_, Some(password)) => Ok(PasswordChoice {
+                password,
+                status: PasswordStatus::Previous,
+            }),
+            (TrialAdvice::Withhold { place }, None) => Err(LoginFailure::Withheld {
+                target: account.target,
+                user: self.user(Some(current)),
+                place,
+            }),
         }
     }
 
@@ -236,7 +280,10 @@ impl LoginContext {
         let mut permits = vec![self.lock_attempts(&account).await?];
         let mut choice = self.choose_password(false).await?;
         if locks_accounts && choice.status == PasswordStatus::Unconfirmed {
-            permits.push(self.lock_attempts(&AccountKey::for_all_targets(&account.user)).await?);
+            permits.push(
+                self.lock_attempts(&AccountKey::for_all_targets(&account.user))
+                    .await?,
+            );
             choice = self.choose_password(false).await?;
         }
         if is_exclusive(&choice) {
@@ -245,27 +292,42 @@ impl LoginContext {
         Ok(choice)
     }
 
-    async fn lock_attempts(&self, account: &AccountKey) -> Result<OwnedMutexGuard<()>, LoginFailure> {
+    async fn lock_attempts(
+        &self,
+        account: &AccountKey,
+    ) -> Result<OwnedMutexGuard<()>, LoginFailure> {
         let lock = self.logins.passwords.lock().attempt_lock(account);
-        let timed_out =
-            |_| LoginFailure::Timeout { target: self.current.target.to_string(), after: self.dial_timeout };
-        timeout(self.dial_timeout, lock.lock_owned()).await.map_err(timed_out)
+        let timed_out = |_| LoginFailure::Timeout {
+            target: self.current.target.to_string(),
+            after: self.dial_timeout,
+        };
+        timeout(self.dial_timeout, lock.lock_owned())
+            .await
+            .map_err(timed_out)
     }
 
     async fn load_password(&self, bypass_cache: bool) -> Result<Secret, LoginFailure> {
-        Ok(self.logins.secrets.get(&self.configured.login.password.secret, bypass_cache).await?)
+        Ok(self
+            .logins
+            .secrets
+            .get(&self.configured.login.password.secret, bypass_cache)
+            .await?)
     }
 
     /// Returns the username to log in with: the one that came with the password, such as a dynamic Vault
     /// user, or else the one configured on the resource.
     fn user(&self, password: Option<&Secret>) -> String {
         let user = password.and_then(Secret::user);
-        user.unwrap_or(self.configured.login.user.as_str()).to_owned()
+        user.unwrap_or(self.configured.login.user.as_str())
+            .to_owned()
     }
 
     fn account_key(&self) -> AccountKey {
         let user = self.configured.login.user.as_str().to_owned();
-        AccountKey { target: self.configured.target.to_string(), user }
+        AccountKey {
+            target: self.configured.target.to_string(),
+            user,
+        }
     }
 }
 
@@ -288,15 +350,28 @@ impl BackendContext for LoginContext {
             TargetTls::Require => (CertVerification::None, true),
             TargetTls::Pin(digest) => (CertVerification::Pin(*digest), true),
             TargetTls::Ca(secret) => {
-                let roots = self.logins.secrets.get(secret, false).await.map_err(LoginFailure::from)?;
+                let roots = self
+                    .logins
+                    .secrets
+                    .get(secret, false)
+                    .await
+                    .map_err(LoginFailure::from)?;
                 (roots.release_as_ca_bundle(&self.current.target)?, true)
             }
         };
-        Ok(TlsSettings { verification: Some(verification), required })
+        Ok(TlsSettings {
+            verification: Some(verification),
+            required,
+        })
     }
 
     fn record_requested_database(&mut self, database: &[u8]) {
-        let default = self.configured.login.database.as_ref().map_or("", |database| database.as_str());
+        let default = self
+            .configured
+            .login
+            .database
+            .as_ref()
+            .map_or("", |database| database.as_str());
         if !database.is_empty() && database != default.as_bytes() {
             let mut hasher = DefaultHasher::new();
             database.hash(&mut hasher);
@@ -314,17 +389,27 @@ impl BackendContext for LoginContext {
         Ok(SiteAccount {
             user: self.user(Some(&secret)),
             password: Box::new(TargetPassword::new(secret, &self.current)?),
-            database: self.current.login.database.as_ref().map(|database| database.as_str().to_owned()),
+            database: self
+                .current
+                .login
+                .database
+                .as_ref()
+                .map(|database| database.as_str().to_owned()),
             caller: self.caller.name.clone(),
         })
     }
 
-    async fn reconnect_after_rejection(&mut self, error: ServerError) -> Result<TcpStream, LoginError> {
+    async fn reconnect_after_rejection(
+        &mut self,
+        error: ServerError,
+    ) -> Result<TcpStream, LoginError> {
         Ok(self.retry_with_other_password(error).await?)
     }
 
     fn is_read_only(&self) -> bool {
-        self.password.as_ref().is_none_or(|choice| choice.password.limits().read_only)
+        self.password
+            .as_ref()
+            .is_none_or(|choice| choice.password.limits().read_only)
     }
 
     fn requires_writable(&self) -> bool {
@@ -332,7 +417,9 @@ impl BackendContext for LoginContext {
     }
 
     fn record_greeting(&self, greeting: Bytes) {
-        self.logins.greetings.insert(&self.configured.target, greeting);
+        self.logins
+            .greetings
+            .insert(&self.configured.target, greeting);
     }
 }
 
@@ -348,10 +435,16 @@ impl TargetPassword {
     /// Pairs `secret` with the resource's target. Fails if the secret's policy forbids even the protocol's
     /// safest authentication method.
     fn new(secret: Secret, resource: &LoginTarget) -> Result<Self, SecretNotAllowed> {
-        let password = Self { secret, target: resource.target.clone() };
+        let password = Self {
+            secret,
+            target: resource.target.clone(),
+        };
         let backend = backend_for(resource.protocol);
         let method = backend.safest_auth_method();
-        password.secret.precheck_policy(&password.purpose(method), resource.login.tls != TargetTls::Off)?;
+        password.secret.precheck_policy(
+            &password.purpose(method),
+            resource.login.tls != TargetTls::Off,
+        )?;
         password.secret.check_login(
             &resource.target,
             Some(resource.login.user.as_str()),
@@ -372,7 +465,14 @@ impl TargetPassword {
 }
 
 impl Password for TargetPassword {
-    fn release(&self, method: AuthMethod, peer: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
-        self.secret.release(&self.purpose(method), SecretChannel::for_connection(peer, self.target.host()))
+    fn release(
+        &self,
+        method: AuthMethod,
+        peer: Option<&TlsPeer>,
+    ) -> Result<&[u8], SecretNotAllowed> {
+        self.secret.release(
+            &self.purpose(method),
+            SecretChannel::for_connection(peer, self.target.host()),
+        )
     }
 }

@@ -45,13 +45,20 @@ pub(crate) struct Prober {
 
 impl Prober {
     /// Checks each of the resource's targets. If any passes, returns the failures of the others.
-    pub(crate) async fn probe_by_name(&self, name: &Name) -> Result<Vec<LoginFailure>, LoginFailure> {
+    pub(crate) async fn probe_by_name(
+        &self,
+        name: &Name,
+    ) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = &self.targets.selected_resource(name)?;
         if let Some(server) = resource.login_target() {
             self.logins.wait_for_password_trial(server).await;
         }
         let time_limit = self.config.borrow().probe_timeout;
-        let failover = TargetFailover { states: &self.targets.states, name, resource };
+        let failover = TargetFailover {
+            states: &self.targets.states,
+            name,
+            resource,
+        };
         let check = |one, time_limit| Box::pin(self.probe_target(failover, one, time_limit));
         failover.check_all(time_limit, check).await
     }
@@ -82,21 +89,38 @@ impl Prober {
         resource: &Resource,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let Self { targets, logins, applications, .. } = self;
+        let Self {
+            targets,
+            logins,
+            applications,
+            ..
+        } = self;
         if let Some(check) = &resource.application_check {
-            return ApplicationChecker { targets, logins, applications }
-                .run(resource, check, time_limit)
-                .await;
+            return ApplicationChecker {
+                targets,
+                logins,
+                applications,
+            }
+            .run(resource, check, time_limit)
+            .await;
         }
         let service = match &resource.kind {
             ResourceKind::Tcp(target) => return Ok(targets.probe(target, time_limit).await?),
             ResourceKind::Login(database) => {
                 let proxy_source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
-                let caller = LoginCaller { proxy_source, ..LoginCaller::default() };
+                let caller = LoginCaller {
+                    proxy_source,
+                    ..LoginCaller::default()
+                };
                 return logins.probe(database, caller, time_limit).await;
             }
-            ResourceKind::Http(target, http) => return applications.probe(target, http, time_limit).await,
-            ResourceKind::Folder(folder) => LocalService::Folder { name: folder, resource: name },
+            ResourceKind::Http(target, http) => {
+                return applications.probe(target, http, time_limit).await;
+            }
+            ResourceKind::Folder(folder) => LocalService::Folder {
+                name: folder,
+                resource: name,
+            },
             ResourceKind::Commands(name) => LocalService::Commands(name.as_str()),
         };
         Ok(applications.services.probe(service, time_limit).await?)
@@ -134,14 +158,23 @@ impl Prober {
         time_limit: Duration,
         check: impl Fn() -> F,
     ) -> Result<(), LoginFailure> {
-        let TargetFailover { states, name, resource } = failover;
+        let TargetFailover {
+            states,
+            name,
+            resource,
+        } = failover;
         let connections = &self.targets.connections;
-        let is_resource_up =
-            self.results.borrow().health.get(name).is_none_or(|(status, _)| *status == HealthState::Up);
+        let is_resource_up = self
+            .results
+            .borrow()
+            .health
+            .get(name)
+            .is_none_or(|(status, _)| *status == HealthState::Up);
         let was_healthy = is_resource_up && !states.is_failing(name, resource, target);
         let mut retries = if was_healthy { REFUSAL_RETRIES } else { 0 };
         loop {
-            let Some(start) = connections.with_usage(name, target, |usage, others| usage.begin_check(others))
+            let Some(start) =
+                connections.with_usage(name, target, |usage, others| usage.begin_check(others))
             else {
                 return Ok(self.targets.check_allowed(target, time_limit).await?);
             };
@@ -154,9 +187,9 @@ impl Prober {
                 Err(failure) => return Err(failure),
             };
             let now = Instant::now();
-            match connections
-                .with_usage(name, target, |usage, others| usage.record_failure(start, others, now))
-            {
+            match connections.with_usage(name, target, |usage, others| {
+                usage.record_failure(start, others, now)
+            }) {
                 FailedCheckMeaning::Occupied => return Ok(()),
                 FailedCheckMeaning::Inconclusive if was_healthy => return Ok(()),
                 _ if retries == 0 || !matches!(failure, DialFailure::Refused { .. }) => {
@@ -173,6 +206,8 @@ impl Prober {
 const fn may_mean_full(failure: &DialFailure) -> bool {
     matches!(
         failure,
-        DialFailure::Refused { .. } | DialFailure::Timeout { .. } | DialFailure::KernelTimeout { .. }
+        DialFailure::Refused { .. }
+            | DialFailure::Timeout { .. }
+            | DialFailure::KernelTimeout { .. }
     )
 }

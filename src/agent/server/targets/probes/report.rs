@@ -37,13 +37,27 @@ impl HealthReport {
     /// Takes over the scheduler's results. `now_ms` becomes the start time of each changed status.
     pub(super) fn update(&mut self, results: &HealthResults, now_ms: u64) {
         let record = |(name, (status, detail)): (&Name, &(HealthState, String))| {
-            let unchanged = self.health.get(name).filter(|known| known.status == *status);
+            let unchanged = self
+                .health
+                .get(name)
+                .filter(|known| known.status == *status);
             let since_ms = unchanged.map_or(now_ms, |known| known.since_ms);
-            (name.clone(), HealthRecord { status: *status, since_ms, detail: detail.clone(), password: None })
+            (
+                name.clone(),
+                HealthRecord {
+                    status: *status,
+                    since_ms,
+                    detail: detail.clone(),
+                    password: None,
+                },
+            )
         };
         self.health = results.health.iter().map(record).collect();
-        self.causes
-            .retain(|name, _| self.health.get(name).is_some_and(|health| health.status != HealthState::Up));
+        self.causes.retain(|name, _| {
+            self.health
+                .get(name)
+                .is_some_and(|health| health.status != HealthState::Up)
+        });
         self.progress = results.progress.clone();
     }
 
@@ -56,36 +70,56 @@ impl HealthReport {
         snapshot
             .health
             .retain(|entry| entry.agent_id != me || entry.resource.parse().is_ok_and(is_unchecked));
-        let failing =
-            self.health.iter().filter(|(name, health)| health.status != HealthState::Up && is_selected(name));
-        snapshot.health.extend(failing.map(|(name, health)| v1::ResourceHealth {
-            agent_id: me.clone(),
-            resource: name.to_string(),
-            health: Some(convert::health_to_proto(health)),
-        }));
+        let failing = self
+            .health
+            .iter()
+            .filter(|(name, health)| health.status != HealthState::Up && is_selected(name));
+        snapshot
+            .health
+            .extend(failing.map(|(name, health)| v1::ResourceHealth {
+                agent_id: me.clone(),
+                resource: name.to_string(),
+                health: Some(convert::health_to_proto(health)),
+            }));
         let own = snapshot.self_.get_or_insert_default();
         own.probed_revision = Some(self.progress.revision);
-        own.recovering_resources = self.progress.recovering.iter().map(ToString::to_string).collect();
-        own.resource_conditions =
-            self.causes.iter().map(|(name, kind)| (name.to_string(), kind.code().to_owned())).collect();
-        let failing =
-            self.failing_targets.iter().map(|((resource, target), failure)| v1::ReportedTargetFailure {
+        own.recovering_resources = self
+            .progress
+            .recovering
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        own.resource_conditions = self
+            .causes
+            .iter()
+            .map(|(name, kind)| (name.to_string(), kind.code().to_owned()))
+            .collect();
+        let failing = self
+            .failing_targets
+            .iter()
+            .map(|((resource, target), failure)| v1::ReportedTargetFailure {
                 resource: resource.to_string(),
                 target: target.to_string(),
                 code: failure.cause.code().to_owned(),
                 message: truncate(&failure.message, MAX_MESSAGE_LEN).into(),
             });
         own.failing_targets = failing.take(MAX_RESOURCES).collect();
-        let busy = self.busy.iter().map(|((resource, target), occupancy)| v1::BusyTarget {
-            resource: resource.to_string(),
-            target: target.to_string(),
-            full: *occupancy == Occupancy::Full,
-        });
+        let busy = self
+            .busy
+            .iter()
+            .map(|((resource, target), occupancy)| v1::BusyTarget {
+                resource: resource.to_string(),
+                target: target.to_string(),
+                full: *occupancy == Occupancy::Full,
+            });
         own.busy_targets = busy.collect();
-        let resolved = self.addresses.iter().map(|(target, addresses)| v1::ResolvedTarget {
-            target: target.to_string(),
-            addresses: addresses.iter().map(ToString::to_string).collect(),
-        });
+        let resolved = self
+            .addresses
+            .iter()
+            .map(|(target, addresses)| v1::ResolvedTarget {
+                target: target.to_string(),
+                addresses: addresses.iter().map(ToString::to_string).collect(),
+            });
         own.resolved_targets = resolved.collect();
     }
 }
@@ -93,8 +127,19 @@ impl HealthReport {
 /// Decodes the other agents' busy targets, as a gateway sends them. Malformed entries are skipped.
 pub(crate) fn busy_targets_from_proto(targets: &[v1::BusyTarget]) -> BusyTargets {
     let decode = |busy: &v1::BusyTarget| {
-        let occupancy = if busy.full { Occupancy::Full } else { Occupancy::InUse };
-        Some(((busy.resource.parse().ok()?, busy.target.parse().ok()?), occupancy))
+        let occupancy = if busy.full {
+            Occupancy::Full
+        } else {
+            Occupancy::InUse
+        };
+        Some((
+            (busy.resource.parse().ok()?, busy.target.parse().ok()?),
+            occupancy,
+        ))
     };
-    targets.iter().take(MAX_RESOURCES).filter_map(decode).collect()
+    targets
+        .iter()
+        .take(MAX_RESOURCES)
+        .filter_map(decode)
+        .collect()
 }

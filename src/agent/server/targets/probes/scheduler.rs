@@ -93,32 +93,37 @@ impl ProbeScheduler {
         let is_selected = |name: &Name| view.state.selects(view.me, name);
         let before = self.resources.len();
         let mut removed = Vec::new();
-        self.resources.retain(|name, state| match resources.get(name).filter(|_| is_selected(name)) {
-            Some(resource) => {
-                resource.kind == state.kind
-                    && resource.fallback_targets == state.fallback_targets
-                    && resource.application_check == state.application_check
-                    && secret_updated_ms(resource, view) == state.secret_updated_ms
-            }
-            None => {
-                removed.push(name.clone());
-                false
+        self.resources.retain(|name, state| {
+            match resources.get(name).filter(|_| is_selected(name)) {
+                Some(resource) => {
+                    resource.kind == state.kind
+                        && resource.fallback_targets == state.fallback_targets
+                        && resource.application_check == state.application_check
+                        && secret_updated_ms(resource, view) == state.secret_updated_ms
+                }
+                None => {
+                    removed.push(name.clone());
+                    false
+                }
             }
         });
         let dropped = self.resources.len() < before;
         for (name, resource) in resources.iter().filter(|(name, _)| is_selected(name)) {
-            let state = self.resources.entry(name.clone()).or_insert_with(|| ResourceProbeState {
-                kind: resource.kind.clone(),
-                fallback_targets: resource.fallback_targets.clone(),
-                application_check: resource.application_check.clone(),
-                secret_updated_ms: secret_updated_ms(resource, view),
-                probe: HealthCheckMode::AgentDefault,
-                // A restarted agent resumes from the health that it last reported.
-                tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
-                due: Some(now),
-                is_evaluated: false,
-                failure_expires_at: None,
-            });
+            let state = self
+                .resources
+                .entry(name.clone())
+                .or_insert_with(|| ResourceProbeState {
+                    kind: resource.kind.clone(),
+                    fallback_targets: resource.fallback_targets.clone(),
+                    application_check: resource.application_check.clone(),
+                    secret_updated_ms: secret_updated_ms(resource, view),
+                    probe: HealthCheckMode::AgentDefault,
+                    // A restarted agent resumes from the health that it last reported.
+                    tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
+                    due: Some(now),
+                    is_evaluated: false,
+                    failure_expires_at: None,
+                });
             let before = std::mem::replace(&mut state.probe, resource.probe);
             if before != resource.probe {
                 state.failure_expires_at = None;
@@ -126,13 +131,19 @@ impl ProbeScheduler {
                 state.due = Some(now).filter(|_| resource.probe != HealthCheckMode::Off);
                 if resource.probe == HealthCheckMode::Off {
                     // The results of earlier probes no longer count.
-                    self.results.send_modify(|results| state.set_health(name, HealthState::Up, "", results));
+                    self.results.send_modify(|results| {
+                        state.set_health(name, HealthState::Up, "", results)
+                    });
                     self.reset_resources.push(name.clone());
                 }
             }
         }
         if dropped {
-            let is_evaluated = |name: &Name| self.resources.get(name).is_some_and(|state| state.is_evaluated);
+            let is_evaluated = |name: &Name| {
+                self.resources
+                    .get(name)
+                    .is_some_and(|state| state.is_evaluated)
+            };
             self.results.send_modify(|results| {
                 results.health.retain(|name, _| is_evaluated(name));
                 results.passwords.retain(|name, _| is_evaluated(name));
@@ -147,19 +158,35 @@ impl ProbeScheduler {
         let is_recovering = |state: &ResourceProbeState| {
             state.tracker.status() == HealthState::Down && state.tracker.may_change_on_next_check()
         };
-        let recovering = self.resources.iter().filter(|(_, state)| is_recovering(state));
+        let recovering = self
+            .resources
+            .iter()
+            .filter(|(_, state)| is_recovering(state));
         let recovering = recovering.map(|(name, _)| name.clone()).collect();
         let all_evaluated = self.resources.values().all(|state| state.is_evaluated);
         self.results.send_if_modified(|results| {
-            let revision = if all_evaluated { self.revision } else { results.progress.revision };
-            let previous = std::mem::replace(&mut results.progress, ProbeProgress { revision, recovering });
+            let revision = if all_evaluated {
+                self.revision
+            } else {
+                results.progress.revision
+            };
+            let previous = std::mem::replace(
+                &mut results.progress,
+                ProbeProgress {
+                    revision,
+                    recovering,
+                },
+            );
             previous != results.progress
         });
     }
 
     /// Makes every scheduled probe due now, for use after the destination rules have changed.
     pub(super) fn make_all_due(&mut self, now: Instant) {
-        self.resources.values_mut().filter_map(|state| state.due.as_mut()).for_each(|due| *due = now);
+        self.resources
+            .values_mut()
+            .filter_map(|state| state.due.as_mut())
+            .for_each(|due| *due = now);
     }
 
     /// Makes the probes of unhealthy resources with this target due now, for use after its last session has
@@ -169,7 +196,9 @@ impl ProbeScheduler {
             state.tracker.status() != HealthState::Up
                 && (state.kind.target() == Some(target) || state.fallback_targets.contains(target))
         });
-        unhealthy.filter_map(|state| state.due.as_mut()).for_each(|due| *due = now);
+        unhealthy
+            .filter_map(|state| state.due.as_mut())
+            .for_each(|due| *due = now);
     }
 
     /// Returns a resource whose probe is due at `now`, and marks its probe as running.
@@ -182,24 +211,38 @@ impl ProbeScheduler {
 
     /// Returns the earliest time at which a probe is due or a session failure expires.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.resources.values().flat_map(|state| [state.due, state.failure_expires_at]).flatten().min()
+        self.resources
+            .values()
+            .flat_map(|state| [state.due, state.failure_expires_at])
+            .flatten()
+            .min()
     }
 
     /// Records a session's dial outcome, which counts only if the resource's probes are disabled. Returns the
     /// new health if it changed.
-    pub(super) fn record_dial_outcome(&mut self, outcome: &DialOutcome, now: Instant) -> Option<HealthState> {
+    pub(super) fn record_dial_outcome(
+        &mut self,
+        outcome: &DialOutcome,
+        now: Instant,
+    ) -> Option<HealthState> {
         let state = self.resources.get_mut(&outcome.resource)?;
-        let is_current =
-            state.kind.target() == Some(&outcome.target) || state.fallback_targets.contains(&outcome.target);
+        let is_current = state.kind.target() == Some(&outcome.target)
+            || state.fallback_targets.contains(&outcome.target);
         if !is_current || state.probe != HealthCheckMode::Off {
             return None;
         }
-        let status = if outcome.failure.is_some() { HealthState::Suspect } else { HealthState::Up };
+        let status = if outcome.failure.is_some() {
+            HealthState::Suspect
+        } else {
+            HealthState::Up
+        };
         state.failure_expires_at = outcome.failure.is_some().then(|| now + SESSION_FAILURE_TTL);
         let changed = state.tracker.status() != status;
         if changed {
             let detail = outcome.failure.as_deref().unwrap_or_default();
-            self.results.send_modify(|results| state.set_health(&outcome.resource, status, detail, results));
+            self.results.send_modify(|results| {
+                state.set_health(&outcome.resource, status, detail, results)
+            });
         }
         changed.then_some(status)
     }
@@ -208,8 +251,13 @@ impl ProbeScheduler {
     /// recovered.
     pub(super) fn expire_session_failures(&mut self, now: Instant) {
         for (name, state) in &mut self.resources {
-            if state.failure_expires_at.take_if(|until| *until <= now).is_some() {
-                self.results.send_modify(|results| state.set_health(name, HealthState::Up, "", results));
+            if state
+                .failure_expires_at
+                .take_if(|until| *until <= now)
+                .is_some()
+            {
+                self.results
+                    .send_modify(|results| state.set_health(name, HealthState::Up, "", results));
                 self.reset_resources.push(name.clone());
             }
         }
@@ -222,7 +270,10 @@ impl ProbeScheduler {
 
     /// Records a probe's result, and schedules the next probe after `interval` ± 20%. Returns the new health
     /// if it changed. A result for the resource's previous config is ignored.
-    #[expect(clippy::too_many_arguments, reason = "a parameter struct would have only one use")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "a parameter struct would have only one use"
+    )]
     pub(super) fn record_probe(
         &mut self,
         name: &Name,
@@ -233,7 +284,10 @@ impl ProbeScheduler {
         now: Instant,
         random: u64,
     ) -> Option<HealthState> {
-        let state = self.resources.get_mut(name).filter(|state| state.kind == *kind)?;
+        let state = self
+            .resources
+            .get_mut(name)
+            .filter(|state| state.kind == *kind)?;
         let interval = match state.probe {
             // The setting changed while the probe was running.
             HealthCheckMode::Off => return None,
@@ -241,17 +295,27 @@ impl ProbeScheduler {
             HealthCheckMode::AgentDefault => interval,
         };
         let changed = state.tracker.record_check(evidence);
-        let interval =
-            if state.tracker.may_change_on_next_check() { interval / FAST_PROBE_DIVISOR } else { interval };
+        let interval = if state.tracker.may_change_on_next_check() {
+            interval / FAST_PROBE_DIVISOR
+        } else {
+            interval
+        };
         state.due = Some(now + jittered(interval, random));
         // A target may go on failing for a different reason.
         let is_new_error = evidence != CheckResult::Pass
-            && self.results.borrow().health.get(name).is_none_or(|(_, known)| known != detail);
+            && self
+                .results
+                .borrow()
+                .health
+                .get(name)
+                .is_none_or(|(_, known)| known != detail);
         if changed.is_some() || is_new_error || !state.is_evaluated {
             state.is_evaluated = true;
             let status = state.tracker.status();
             self.results.send_modify(|results| {
-                results.health.insert(name.clone(), (status, detail.to_owned()));
+                results
+                    .health
+                    .insert(name.clone(), (status, detail.to_owned()));
             });
         }
         self.publish_probed_revision_and_recovering();
@@ -259,8 +323,17 @@ impl ProbeScheduler {
     }
 
     /// Records what a probe has shown about the password. A result for the resource's previous config is ignored.
-    pub(super) fn record_password(&self, name: &Name, kind: &ResourceKind, password: Option<PasswordResult>) {
-        if self.resources.get(name).is_none_or(|state| state.kind != *kind) {
+    pub(super) fn record_password(
+        &self,
+        name: &Name,
+        kind: &ResourceKind,
+        password: Option<PasswordResult>,
+    ) {
+        if self
+            .resources
+            .get(name)
+            .is_none_or(|state| state.kind != *kind)
+        {
             return;
         }
         self.results.send_if_modified(|results| match password {
@@ -276,35 +349,57 @@ impl ProbeScheduler {
 
 impl ResourceProbeState {
     /// Sets the health directly, without a probe.
-    fn set_health(&mut self, name: &Name, status: HealthState, detail: &str, results: &mut HealthResults) {
+    fn set_health(
+        &mut self,
+        name: &Name,
+        status: HealthState,
+        detail: &str,
+        results: &mut HealthResults,
+    ) {
         self.tracker = HealthTracker::from_status(status);
         self.is_evaluated = true;
-        results.health.insert(name.clone(), (status, detail.to_owned()));
+        results
+            .health
+            .insert(name.clone(), (status, detail.to_owned()));
     }
 }
 
 fn secret_updated_ms(resource: &Resource, view: &GroupView) -> Option<u64> {
     let secrets = resource.kind.credential_secrets().into_iter();
-    secrets.filter_map(|secret| Some(view.state.secrets.get(secret)?.at_ms)).max()
+    secrets
+        .filter_map(|secret| Some(view.state.secrets.get(secret)?.at_ms))
+        .max()
 }
 
 /// Returns the results that differ from the group's replicated state. Returns nothing until this agent is a
 /// member.
-pub(super) fn unreported_health_changes(results: &HealthResults, view: &GroupView) -> Vec<HealthChange> {
+pub(super) fn unreported_health_changes(
+    results: &HealthResults,
+    view: &GroupView,
+) -> Vec<HealthChange> {
     let state = &view.state;
     if !state.members.contains_key(&view.me) {
         return Vec::new();
     }
     let mut changes = Vec::new();
     for (name, (status, detail)) in &results.health {
-        let password =
-            results.passwords.get(name).copied().filter(|_| state.level >= FeatureLevel::APPLICATION_CHECKS);
+        let password = results
+            .passwords
+            .get(name)
+            .copied()
+            .filter(|_| state.level >= FeatureLevel::APPLICATION_CHECKS);
         let is_replicated = state.resource_status(view.me, name) == *status
             && state.password_result(view.me, name) == password;
         if state.selects(view.me, name) && !is_replicated {
             let resource = Some(name.clone());
             let detail = detail.clone();
-            changes.push(HealthChange { member: view.me, resource, status: *status, detail, password });
+            changes.push(HealthChange {
+                member: view.me,
+                resource,
+                status: *status,
+                detail,
+                password,
+            });
         }
     }
     changes
@@ -339,17 +434,29 @@ mod tests {
 
     impl GroupFixture {
         fn new() -> Self {
-            let mut group = Self { state: GroupState::default(), requests: 0 };
+            let mut group = Self {
+                state: GroupState::default(),
+                requests: 0,
+            };
             let name = "a".to_owned();
             let peer_address = "127.0.0.1:1".to_owned();
-            group.apply(GroupCommand::Join { member: me(), name, peer_address, version: "1".into() });
+            group.apply(GroupCommand::Join {
+                member: me(),
+                name,
+                peer_address,
+                version: "1".into(),
+            });
             group
         }
 
         fn apply(&mut self, command: GroupCommand) {
             self.requests += 1;
             let request = RequestId(self.requests);
-            let proposal = Proposal { request, at_ms: 0, command };
+            let proposal = Proposal {
+                request,
+                at_ms: 0,
+                command,
+            };
             self.state.apply(&proposal).unwrap();
         }
 
@@ -358,12 +465,19 @@ mod tests {
         }
 
         fn put_with_probe(&mut self, target: &str, probe: HealthCheckMode) {
-            let resource = Resource { probe, ..Resource::new(target.parse().unwrap()) };
+            let resource = Resource {
+                probe,
+                ..Resource::new(target.parse().unwrap())
+            };
             testing::install(&mut self.state, vec![testing::resource(db(), resource)]);
         }
 
         fn view(&self) -> GroupView {
-            GroupView { epoch: 1, quorum: true, ..GroupView::new(me(), Arc::new(self.state.clone())) }
+            GroupView {
+                epoch: 1,
+                quorum: true,
+                ..GroupView::new(me(), Arc::new(self.state.clone()))
+            }
         }
     }
 
@@ -380,8 +494,18 @@ mod tests {
         evidence: CheckResult,
         now: Instant,
     ) -> Option<HealthState> {
-        let Some((name, kind)) = scheduler.take_due_probe(now) else { panic!("nothing is due") };
-        scheduler.record_probe(&name, &kind, evidence, "refused", INTERVAL, now, u64::MAX / 2)
+        let Some((name, kind)) = scheduler.take_due_probe(now) else {
+            panic!("nothing is due")
+        };
+        scheduler.record_probe(
+            &name,
+            &kind,
+            evidence,
+            "refused",
+            INTERVAL,
+            now,
+            u64::MAX / 2,
+        )
     }
 
     fn unreported_health(scheduler: &ProbeScheduler, group: &GroupFixture) -> Vec<HealthState> {
@@ -397,13 +521,22 @@ mod tests {
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         assert_eq!(scheduler.next_due(), Some(now));
-        assert_eq!(run_due_probe(&mut scheduler, CheckResult::Fail, now), Some(HealthState::Suspect));
+        assert_eq!(
+            run_due_probe(&mut scheduler, CheckResult::Fail, now),
+            Some(HealthState::Suspect)
+        );
         let wait = scheduler.next_due().unwrap() - now;
-        assert!(wait > Duration::from_millis(1_900) && wait < Duration::from_millis(2_100), "{wait:?}");
+        assert!(
+            wait > Duration::from_millis(1_900) && wait < Duration::from_millis(2_100),
+            "{wait:?}"
+        );
         run_due_probe(&mut scheduler, CheckResult::Pass, now + wait);
         run_due_probe(&mut scheduler, CheckResult::Pass, now + 2 * wait);
         let wait = scheduler.next_due().unwrap() - (now + 2 * wait);
-        assert!(wait > Duration::from_secs(9) && wait < Duration::from_secs(11), "{wait:?}");
+        assert!(
+            wait > Duration::from_secs(9) && wait < Duration::from_secs(11),
+            "{wait:?}"
+        );
     }
 
     #[test]
@@ -413,7 +546,10 @@ mod tests {
         let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
-        assert_eq!(run_due_probe(&mut scheduler, CheckResult::PermanentFail, now), Some(HealthState::Down));
+        assert_eq!(
+            run_due_probe(&mut scheduler, CheckResult::PermanentFail, now),
+            Some(HealthState::Down)
+        );
         let changes = unreported_health_changes(&scheduler.subscribe().borrow(), &group.view());
         assert_eq!((changes.len(), changes[0].detail.as_str()), (1, "refused"));
         group.apply(GroupCommand::Health { changes });
@@ -428,10 +564,15 @@ mod tests {
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
-        let password = Some(PasswordResult { stored_at_ms: 1, is_accepted: true });
+        let password = Some(PasswordResult {
+            stored_at_ms: 1,
+            is_accepted: true,
+        });
         scheduler.record_password(&db(), &ResourceKind::Tcp("db:1".parse().unwrap()), password);
         assert_eq!(unreported_health(&scheduler, &group), []);
-        group.apply(GroupCommand::Level { level: FeatureLevel::APPLICATION_CHECKS });
+        group.apply(GroupCommand::Level {
+            level: FeatureLevel::APPLICATION_CHECKS,
+        });
         let changes = unreported_health_changes(&scheduler.subscribe().borrow(), &group.view());
         group.apply(GroupCommand::Health { changes });
         assert_eq!(group.state.password_result(me(), &db()), password);
@@ -455,8 +596,20 @@ mod tests {
             "a changed resource is not reported as removed"
         );
         assert_eq!(scheduler.health_of(&db()), Some(HealthState::Up));
-        assert_eq!(unreported_health(&scheduler, &group), [], "nothing is known of the new target yet");
-        let stale = scheduler.record_probe(&name, &old, CheckResult::PermanentFail, "", INTERVAL, now, 0);
+        assert_eq!(
+            unreported_health(&scheduler, &group),
+            [],
+            "nothing is known of the new target yet"
+        );
+        let stale = scheduler.record_probe(
+            &name,
+            &old,
+            CheckResult::PermanentFail,
+            "",
+            INTERVAL,
+            now,
+            0,
+        );
         assert_eq!(stale, None, "a result for the old target is ignored");
         assert_eq!(run_due_probe(&mut scheduler, CheckResult::Pass, now), None);
     }
@@ -474,12 +627,17 @@ mod tests {
             detail: String::new(),
             password: None,
         };
-        group.apply(GroupCommand::Health { changes: vec![down] });
+        group.apply(GroupCommand::Health {
+            changes: vec![down],
+        });
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
         assert_eq!(unreported_health(&scheduler, &group), []);
         let soon = scheduler.next_due().unwrap();
-        assert!(soon - now < INTERVAL / 2, "recovery needs a second probe, which comes early");
+        assert!(
+            soon - now < INTERVAL / 2,
+            "recovery needs a second probe, which comes early"
+        );
         run_due_probe(&mut scheduler, CheckResult::Pass, soon);
         assert_eq!(unreported_health(&scheduler, &group), [HealthState::Up]);
     }
@@ -494,7 +652,13 @@ mod tests {
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
         testing::install(&mut group.state, vec![Setting::Resource(db(), None)]);
         assert_eq!(scheduler.apply_config(&group.view(), now), [db()]);
-        assert_eq!((scheduler.next_due(), scheduler.subscribe().borrow().health.len()), (None, 0));
+        assert_eq!(
+            (
+                scheduler.next_due(),
+                scheduler.subscribe().borrow().health.len()
+            ),
+            (None, 0)
+        );
     }
 
     #[test]
@@ -522,10 +686,17 @@ mod tests {
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
         let wait = scheduler.next_due().unwrap() - now;
-        assert!(wait > Duration::from_secs(99) && wait < Duration::from_secs(101), "{wait:?}");
+        assert!(
+            wait > Duration::from_secs(99) && wait < Duration::from_secs(101),
+            "{wait:?}"
+        );
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
-        assert_eq!(scheduler.next_due(), Some(now), "a changed interval triggers a probe");
+        assert_eq!(
+            scheduler.next_due(),
+            Some(now),
+            "a changed interval triggers a probe"
+        );
     }
 
     #[test]
@@ -548,17 +719,32 @@ mod tests {
         );
         group.put_with_probe("db:1", HealthCheckMode::Off);
         scheduler.apply_config(&group.view(), now);
-        assert_eq!((scheduler.next_due(), scheduler.health_of(&db())), (None, Some(HealthState::Up)));
-        assert_eq!(scheduler.record_dial_outcome(&outcome(Some("refused")), now), Some(HealthState::Suspect));
-        assert_eq!(unreported_health(&scheduler, &group), [HealthState::Suspect]);
-        assert_eq!(scheduler.record_dial_outcome(&outcome(None), now), Some(HealthState::Up));
+        assert_eq!(
+            (scheduler.next_due(), scheduler.health_of(&db())),
+            (None, Some(HealthState::Up))
+        );
+        assert_eq!(
+            scheduler.record_dial_outcome(&outcome(Some("refused")), now),
+            Some(HealthState::Suspect)
+        );
+        assert_eq!(
+            unreported_health(&scheduler, &group),
+            [HealthState::Suspect]
+        );
+        assert_eq!(
+            scheduler.record_dial_outcome(&outcome(None), now),
+            Some(HealthState::Up)
+        );
         scheduler.record_dial_outcome(&outcome(Some("refused")), now);
         scheduler.expire_session_failures(now);
         assert_eq!(scheduler.health_of(&db()), Some(HealthState::Suspect));
         let expiry = scheduler.next_due().unwrap();
         assert_eq!(expiry, now + SESSION_FAILURE_TTL);
         scheduler.expire_session_failures(expiry);
-        assert_eq!((scheduler.next_due(), scheduler.health_of(&db())), (None, Some(HealthState::Up)));
+        assert_eq!(
+            (scheduler.next_due(), scheduler.health_of(&db())),
+            (None, Some(HealthState::Up))
+        );
     }
 
     #[test]
@@ -568,7 +754,8 @@ mod tests {
         let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
-        let progress = |scheduler: &ProbeScheduler| scheduler.subscribe().borrow().progress.revision;
+        let progress =
+            |scheduler: &ProbeScheduler| scheduler.subscribe().borrow().progress.revision;
         assert_eq!(progress(&scheduler), 0);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
         assert_eq!(progress(&scheduler), group.state.revision);
@@ -577,7 +764,11 @@ mod tests {
         assert_eq!(progress(&scheduler), group.state.revision - 1);
         group.put_with_probe("db:2", HealthCheckMode::Off);
         scheduler.apply_config(&group.view(), now);
-        assert_eq!(progress(&scheduler), group.state.revision, "there is nothing to wait for");
+        assert_eq!(
+            progress(&scheduler),
+            group.state.revision,
+            "there is nothing to wait for"
+        );
     }
 
     #[test]

@@ -28,16 +28,26 @@ async fn health_changes_are_replicated_to_group() {
     let site = TestSite::new();
     let member = site.start_member(1, 1).await;
     member.group.bootstrap().await.unwrap();
-    crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
-    let fast_probes = ReloadableConfig { probe_interval: Duration::from_millis(100), ..permissive_config() };
+    crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id)
+        .await;
+    let fast_probes = ReloadableConfig {
+        probe_interval: Duration::from_millis(100),
+        ..permissive_config()
+    };
     let (live_tx, live) = watch::channel(Arc::new(fast_probes.clone()));
     let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
     let stop = CancellationToken::new();
-    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
+    let secrets = SecretStore::new(
+        ReloadableConfig::secrets_reader(live.clone()),
+        member.sealed_secrets(),
+    );
     let logins = LoginClient::new(targets.clone(), secrets.clone());
     let folders = Folders::new(site.temp_dir.path(), member.group.clone());
-    let applications =
-        ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone(), folders));
+    let applications = ApplicationClient::new(
+        targets.clone(),
+        secrets,
+        LocalServices::new(live.clone(), folders),
+    );
     let (checker, mut channels) =
         HealthChecker::new(member.group.clone(), targets, logins, applications, live);
     let running = tokio::spawn(checker.run(stop.clone()));
@@ -46,14 +56,29 @@ async fn health_changes_are_replicated_to_group() {
     member.put_tcp_resource("db", &address.to_string()).await;
     let mut views = member.group.watch_view();
     let revision = views.borrow().state.revision;
-    timeout(TEST_TIMEOUT, channels.report.wait_for(|report| report.progress.revision >= revision))
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        channels
+            .report
+            .wait_for(|report| report.progress.revision >= revision),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     let mut snapshot = warren_api::v1::GroupSnapshot::default();
-    channels.report.borrow().add_to_snapshot(&views.borrow(), &mut snapshot);
-    assert_eq!(snapshot.health.len(), 1, "results must be reported once the revision counts as probed");
-    assert_eq!(snapshot.self_.unwrap().resource_conditions["db"], "target_down");
+    channels
+        .report
+        .borrow()
+        .add_to_snapshot(&views.borrow(), &mut snapshot);
+    assert_eq!(
+        snapshot.health.len(),
+        1,
+        "results must be reported once the revision counts as probed"
+    );
+    assert_eq!(
+        snapshot.self_.unwrap().resource_conditions["db"],
+        "target_down"
+    );
     let detail = wait_for_health(&mut views, member.id, HealthState::Down).await;
     assert_eq!(detail, format!("{address} refused the connection"));
 
@@ -64,9 +89,15 @@ async fn health_changes_are_replicated_to_group() {
         allow: vec![],
         deny: vec!["127.0.0.0/8".parse().unwrap()],
     };
-    live_tx.send_replace(Arc::new(ReloadableConfig { egress: deny_loopback, ..fast_probes }));
+    live_tx.send_replace(Arc::new(ReloadableConfig {
+        egress: deny_loopback,
+        ..fast_probes
+    }));
     let detail = wait_for_health(&mut views, member.id, HealthState::Down).await;
-    assert!(detail.contains("denied by the agent's egress policy"), "{detail}");
+    assert!(
+        detail.contains("denied by the agent's egress policy"),
+        "{detail}"
+    );
     stop.cancel();
     timeout(TEST_TIMEOUT, running).await.unwrap().unwrap();
     member.shutdown().await;

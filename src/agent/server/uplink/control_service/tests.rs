@@ -16,12 +16,16 @@ use crate::testing::{TEST_TIMEOUT, TestMember, TestSite, with_signed_resource};
 async fn bootstrap_member(site: &TestSite) -> TestMember {
     let member = site.start_member(1, 1).await;
     member.group.bootstrap().await.unwrap();
-    crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
+    crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id)
+        .await;
     member
 }
 
 /// Connects a Control client over an in-memory session.
-async fn connect_client(member: &TestMember, verification: &TunnelVerification) -> ControlClient<Channel> {
+async fn connect_client(
+    member: &TestMember,
+    verification: &TunnelVerification,
+) -> ControlClient<Channel> {
     let (_, sessions) = watch::channel(7);
     let context = ControlContext::new(
         member.group.clone(),
@@ -34,9 +38,17 @@ async fn connect_client(member: &TestMember, verification: &TunnelVerification) 
     tokio::spawn(context.serve(server_io, verification.clone()));
     let mut client_io: Option<DuplexStream> = Some(client_io);
     let connector = tower::service_fn(move |_| {
-        std::future::ready(client_io.take().map(TokioIo::new).ok_or_else(|| std::io::Error::other("taken")))
+        std::future::ready(
+            client_io
+                .take()
+                .map(TokioIo::new)
+                .ok_or_else(|| std::io::Error::other("taken")),
+        )
     });
-    let channel = Endpoint::from_static("http://agent").connect_with_connector(connector).await.unwrap();
+    let channel = Endpoint::from_static("http://agent")
+        .connect_with_connector(connector)
+        .await
+        .unwrap();
     ControlClient::new(channel)
 }
 
@@ -46,9 +58,20 @@ fn with_resource(base: &SignedConfig, name: &str) -> SignedConfig {
 }
 
 /// Sends the entries of `config` that are later than `since`.
-async fn install(client: &mut ControlClient<Channel>, config: &SignedConfig, since: u64) -> Outcome {
-    let update = serde_json::to_vec(&config.update_since(since)).unwrap().into();
-    let response = client.install_config(v1::InstallConfigRequest { update, is_catch_up: false }).await;
+async fn install(
+    client: &mut ControlClient<Channel>,
+    config: &SignedConfig,
+    since: u64,
+) -> Outcome {
+    let update = serde_json::to_vec(&config.update_since(since))
+        .unwrap()
+        .into();
+    let response = client
+        .install_config(v1::InstallConfigRequest {
+            update,
+            is_catch_up: false,
+        })
+        .await;
     response.unwrap().into_inner().outcome.unwrap()
 }
 
@@ -58,22 +81,41 @@ async fn watch_sends_initial_snapshot_and_changes() {
     let member = bootstrap_member(&site).await;
     let verification = TunnelVerification::default();
     let mut client = connect_client(&member, &verification).await;
-    let mut snapshots = client.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    let mut snapshots = client
+        .watch(v1::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     let first = snapshots.next().await.unwrap().unwrap();
-    timeout(TEST_TIMEOUT, verification.wait_until_verified()).await.unwrap();
+    timeout(TEST_TIMEOUT, verification.wait_until_verified())
+        .await
+        .unwrap();
     assert_eq!(first.member, member.id.to_string());
     let self_report = first.self_.unwrap();
     assert!(
-        self_report.sessions == 7 && self_report.resident_bytes > 0 && self_report.certificate_expires_s > 0,
+        self_report.sessions == 7
+            && self_report.resident_bytes > 0
+            && self_report.certificate_expires_s > 0,
         "{self_report:?}"
     );
 
     assert!(matches!(
-        install(&mut client, &with_resource(&SignedConfig::default(), "db"), 0).await,
+        install(
+            &mut client,
+            &with_resource(&SignedConfig::default(), "db"),
+            0
+        )
+        .await,
         Outcome::Applied(_)
     ));
     let mut views = member.group.watch_view();
-    timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 1)).await.unwrap().unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        views.wait_for(|view| view.state.revision == 1),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     // The rest needs no real I/O, so it can run on virtual time.
     tokio::time::pause();
     let changed = async {
@@ -101,17 +143,41 @@ async fn config_is_installed_once_and_exported_whole() {
     let incomplete = install(&mut client, &second, 1).await;
     assert!(matches!(incomplete, Outcome::Refused(refused) if refused.reason == "config_mismatch"));
     for config in [&second, &second, &first] {
-        let Outcome::Applied(applied) = install(&mut client, config, 0).await else { panic!("not applied") };
-        assert_eq!(convert::config_version_from_proto(applied.config), second.version());
+        let Outcome::Applied(applied) = install(&mut client, config, 0).await else {
+            panic!("not applied")
+        };
+        assert_eq!(
+            convert::config_version_from_proto(applied.config),
+            second.version()
+        );
     }
-    let garbled = v1::InstallConfigRequest { update: (&b"x"[..]).into(), is_catch_up: false };
-    assert_eq!(client.install_config(garbled).await.unwrap_err().code(), Code::InvalidArgument);
+    let garbled = v1::InstallConfigRequest {
+        update: (&b"x"[..]).into(),
+        is_catch_up: false,
+    };
+    assert_eq!(
+        client.install_config(garbled).await.unwrap_err().code(),
+        Code::InvalidArgument
+    );
 
     let mut views = member.group.watch_view();
-    timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 2)).await.unwrap().unwrap();
+    timeout(
+        TEST_TIMEOUT,
+        views.wait_for(|view| view.state.revision == 2),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     let version = Some(convert::config_version_to_proto(second.version()));
-    let exported = client.export_config(v1::ExportConfigRequest { version }).await.unwrap().into_inner();
-    assert_eq!(serde_json::from_slice::<SignedConfig>(&exported.config).unwrap(), second);
+    let exported = client
+        .export_config(v1::ExportConfigRequest { version })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        serde_json::from_slice::<SignedConfig>(&exported.config).unwrap(),
+        second
+    );
     member.shutdown().await;
 }
 
@@ -122,9 +188,18 @@ async fn agent_revoked_by_trust_update_cannot_join() {
     let revoked_member = site.start_member(2, 1).await;
     let mut client = connect_client(&member, &TunnelVerification::default()).await;
     let revoked = vec!["??".to_owned(), revoked_member.id.to_string()];
-    client.update_trust(v1::UpdateTrustRequest { revoked, ..Default::default() }).await.unwrap();
-    let refused =
-        revoked_member.group.join(&[(member.id, member.address.clone())], TEST_TIMEOUT).await.unwrap_err();
+    client
+        .update_trust(v1::UpdateTrustRequest {
+            revoked,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let refused = revoked_member
+        .group
+        .join(&[(member.id, member.address.clone())], TEST_TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("was revoked"), "{refused}");
     revoked_member.shutdown().await;
     member.shutdown().await;

@@ -52,7 +52,10 @@ impl GatewayConnector {
     }
 
     async fn connect_to_learned(&self, host: &str, port: u16) -> Result<Transport, DialError> {
-        let failed = |source| DialError::Connect { address: format!("{host}:{port}"), source };
+        let failed = |source| DialError::Connect {
+            address: format!("{host}:{port}"),
+            source,
+        };
         let target = Target::new(host, port).map_err(|error| failed(io::Error::other(error)))?;
         if self.proxy.is_proxied(host, port) {
             // The proxy resolves host names.
@@ -62,15 +65,23 @@ impl GatewayConnector {
             return self.inner.connect(host, port).await;
         }
         let connected = timeout(CONNECT_TIMEOUT, self.connect_directly(&target)).await;
-        let connected =
-            connected.map_err(|_| DialError::Timeout { step: "connecting", after: CONNECT_TIMEOUT })?;
+        let connected = connected.map_err(|_| DialError::Timeout {
+            step: "connecting",
+            after: CONNECT_TIMEOUT,
+        })?;
         connected.map_err(failed)
     }
 
     /// Connects to the very addresses that were checked, because a second lookup could return others.
     async fn connect_directly(&self, target: &Target) -> io::Result<Transport> {
         let mut allowed = Vec::new();
-        for address in self.resolver.resolve(target.host()).await?.into_iter().take(MAX_ADDRESSES) {
+        for address in self
+            .resolver
+            .resolve(target.host())
+            .await?
+            .into_iter()
+            .take(MAX_ADDRESSES)
+        {
             if self.is_allowed(target, Some(address)).await {
                 allowed.push(SocketAddr::new(address, target.port()));
             }
@@ -84,13 +95,19 @@ impl GatewayConnector {
     async fn is_allowed(&self, target: &Target, address: Option<IpAddr>) -> bool {
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let ports: Vec<_> = self.configured.iter().map(GatewayUrl::port).collect();
-        config.egress.allows_learned_gateway(target, address, &ports, &names)
+        config
+            .egress
+            .allows_learned_gateway(target, address, &ports, &names)
     }
 }
 
 impl Connector for GatewayConnector {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a> {
-        if self.configured.iter().any(|url| url.host() == host && url.port() == port) {
+        if self
+            .configured
+            .iter()
+            .any(|url| url.host() == host && url.port() == port)
+        {
             return self.inner.connect(host, port);
         }
         Box::pin(self.connect_to_learned(host, port))
@@ -98,7 +115,10 @@ impl Connector for GatewayConnector {
 }
 
 fn denied_error() -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, "denied by the agent's egress policy")
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "denied by the agent's egress policy",
+    )
 }
 
 #[cfg(test)]
@@ -125,12 +145,18 @@ mod tests {
             }));
             let config = AgentConfig::load(None, overrides).unwrap();
             let live = watch::Sender::new(Arc::new(config.reloadable.clone()));
-            let connector =
-                GatewayConnector::wrap(Arc::new(Direct), &config, EgressPolicy::new(live.subscribe()));
+            let connector = GatewayConnector::wrap(
+                Arc::new(Direct),
+                &config,
+                EgressPolicy::new(live.subscribe()),
+            );
             match connector.connect(host, port).await {
                 Ok(_) => assert!(is_allowed, "{host} with {allow}"),
                 Err(error) => {
-                    assert!(!is_allowed && error_chain(&error).contains("egress policy"), "{error}")
+                    assert!(
+                        !is_allowed && error_chain(&error).contains("egress policy"),
+                        "{error}"
+                    )
                 }
             }
         }

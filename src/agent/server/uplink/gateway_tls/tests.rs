@@ -26,7 +26,10 @@ pub(crate) async fn start_inspecting_proxy(
     let now = SystemTime::now();
     let day = Duration::from_secs(86_400);
     let names = ["127.0.0.1".to_owned()];
-    let issued = authority.authority.issue_gateway(GatewayId::from_random(9), &names, now, day).unwrap();
+    let issued = authority
+        .authority
+        .issue_gateway(GatewayId::from_random(9), &names, now, day)
+        .unwrap();
     let certificate = SwappableKey::new(&issued.0.pem, issued.1.to_rustls()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
@@ -37,21 +40,29 @@ pub(crate) async fn start_inspecting_proxy(
             let gateways = gateways.clone();
             let upstream = upstream.clone();
             tokio::spawn(async move {
-                let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-                    .with_protocol_versions(&[&TLS13])
-                    .unwrap()
-                    .with_no_client_auth()
-                    .with_cert_resolver(certificate);
+                let mut config =
+                    ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+                        .with_protocol_versions(&[&TLS13])
+                        .unwrap()
+                        .with_no_client_auth()
+                        .with_cert_resolver(certificate);
                 config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-                let Ok(mut client_stream) = TlsAcceptor::from(Arc::new(config)).accept(socket).await else {
+                let Ok(mut client_stream) =
+                    TlsAcceptor::from(Arc::new(config)).accept(socket).await
+                else {
                     return;
                 };
                 let protocol = client_stream.get_ref().1.alpn_protocol().unwrap().to_vec();
                 let protocol = String::from_utf8(protocol).unwrap();
                 let tls = tls::agent_client_config(gateways, None, &[&protocol]).unwrap();
-                let server_stream = TcpStream::connect((upstream.host(), upstream.port())).await.unwrap();
+                let server_stream = TcpStream::connect((upstream.host(), upstream.port()))
+                    .await
+                    .unwrap();
                 let name = ServerName::try_from(upstream.host().to_owned()).unwrap();
-                let mut server_stream = TlsConnector::from(tls).connect(name, server_stream).await.unwrap();
+                let mut server_stream = TlsConnector::from(tls)
+                    .connect(name, server_stream)
+                    .await
+                    .unwrap();
                 let _ = tokio::io::copy_bidirectional(&mut client_stream, &mut server_stream).await;
             });
         }
@@ -70,7 +81,13 @@ async fn inspection_is_detected_only_with_proxy_ca() {
     let unrelated_ca = TrustStore::from_pem(&TestSite::new().authority.bundle_pem()).unwrap();
     let try_dial = async |extra, url: &str| {
         let certificate = Some(identity.certificate.clone());
-        let tls = GatewayTls::new(identity.gateway_cas.clone(), extra, certificate, uplink::ALPN).unwrap();
+        let tls = GatewayTls::new(
+            identity.gateway_cas.clone(),
+            extra,
+            certificate,
+            uplink::ALPN,
+        )
+        .unwrap();
         let (config, observer) = tls.client_config(&url.parse().unwrap());
         let result = dial(url, config, &Direct).await;
         (result.map(drop), observer.is_terminated())
@@ -80,10 +97,16 @@ async fn inspection_is_detected_only_with_proxy_ca() {
     assert!(result.is_ok() && !inspected, "{result:?}");
     for extra in [None, Some(unrelated_ca)] {
         let (result, inspected) = try_dial(extra, &upstream).await;
-        assert!(matches!(result, Err(DialError::Tls { .. })) && !inspected, "{result:?}");
+        assert!(
+            matches!(result, Err(DialError::Tls { .. })) && !inspected,
+            "{result:?}"
+        );
     }
     let (result, inspected) = try_dial(Some(proxy_ca), &upstream).await;
-    assert!(matches!(result, Err(DialError::Tls { .. })) && inspected, "{result:?}");
+    assert!(
+        matches!(result, Err(DialError::Tls { .. })) && inspected,
+        "{result:?}"
+    );
 }
 
 #[tokio::test]
@@ -95,14 +118,28 @@ async fn inspected_request_error_suggests_exemption() {
     let proxy_url = start_inspecting_proxy(&proxy, &gateway, identity.gateway_cas.clone()).await;
     let extra = Some(TrustStore::from_pem(&proxy.authority.bundle_pem()).unwrap());
     let certificate = Some(identity.certificate.clone());
-    let tls =
-        GatewayTls::new(identity.gateway_cas.clone(), extra, certificate, enrollment_client::ALPN).unwrap();
+    let tls = GatewayTls::new(
+        identity.gateway_cas.clone(),
+        extra,
+        certificate,
+        enrollment_client::ALPN,
+    )
+    .unwrap();
     let failover = FailoverClient::new(vec![proxy_url], Arc::new(Direct), tls);
-    let pending = failover
-        .call_any_gateway(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
+    let pending = failover.call_any_gateway(|mut client| async move {
+        client.renew(v1::RenewRequest::default()).await
+    });
     let error = pending.await.unwrap_err();
-    assert!(matches!(&error, GatewayRequestError::Unreachable { .. }), "{error}");
-    assert!(error.to_string().contains("exempt 127.0.0.1 from TLS inspection"), "{error}");
+    assert!(
+        matches!(&error, GatewayRequestError::Unreachable { .. }),
+        "{error}"
+    );
+    assert!(
+        error
+            .to_string()
+            .contains("exempt 127.0.0.1 from TLS inspection"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -115,8 +152,9 @@ async fn token_is_not_sent_to_a_trusted_server_that_terminates_tls() {
     let trusted = TrustStore::from_pem(&proxy.authority.bundle_pem()).unwrap();
     let tls = GatewayTls::new(trusted, None, None, enrollment_client::ALPN).unwrap();
     let failover = FailoverClient::new(vec![proxy_url], Arc::new(Direct), tls);
-    let pending = failover
-        .call_any_gateway(|mut client| async move { client.enroll(v1::EnrollRequest::default()).await });
+    let pending = failover.call_any_gateway(|mut client| async move {
+        client.enroll(v1::EnrollRequest::default()).await
+    });
     let error = pending.await.unwrap_err().to_string();
     assert!(error.contains(TLS_TERMINATED_MESSAGE), "{error}");
 }

@@ -5,8 +5,13 @@ use super::*;
 const RATE: u32 = 15;
 const USUAL: Duration = Duration::from_millis(100);
 const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
-const POLICIES: [Policy; 5] =
-    [Policy::P2c, Policy::RoundRobin, Policy::LeastSessions, Policy::Sticky, Policy::ActiveStandby];
+const POLICIES: [Policy; 5] = [
+    Policy::P2c,
+    Policy::RoundRobin,
+    Policy::LeastSessions,
+    Policy::Sticky,
+    Policy::ActiveStandby,
+];
 
 /// What the target does with one session.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -45,7 +50,17 @@ impl Traffic {
         let mut fixture = Fixture::with_members(3);
         fixture.random = seed << 32;
         let (responses, open, ejections) = Default::default();
-        Self { fixture, policy, seed, sessions: 0, responses, open, errors: 0, served_by: [0; 3], ejections }
+        Self {
+            fixture,
+            policy,
+            seed,
+            sessions: 0,
+            responses,
+            open,
+            errors: 0,
+            served_by: [0; 3],
+            ejections,
+        }
     }
 
     fn warmed_up(policy: Policy, seed: u64) -> Self {
@@ -69,7 +84,11 @@ impl Traffic {
         let now = self.fixture.now;
         self.open.retain(|(end, _)| *end > now);
         for (_, session, response) in self.responses.extract_if(.., |(at, ..)| *at <= now) {
-            self.ejections.extend(self.fixture.balancer.record_response(&session, response, now));
+            self.ejections.extend(
+                self.fixture
+                    .balancer
+                    .record_response(&session, response, now),
+            );
         }
     }
 
@@ -79,13 +98,28 @@ impl Traffic {
         let caller = (draw >> 32) % 20;
         self.fixture.caller = caller;
         let candidates = [1, 2, 3].map(|number| {
-            let in_flight = self.open.iter().filter(|(_, on)| *on == agent(number)).count() as u32;
-            Candidate { in_flight, ..candidate(number) }
+            let in_flight = self
+                .open
+                .iter()
+                .filter(|(_, on)| *on == agent(number))
+                .count() as u32;
+            Candidate {
+                in_flight,
+                ..candidate(number)
+            }
         });
         let plan = self.fixture.rank(self.policy, &candidates, &[]);
-        let member = (1..=3).find(|number| agent(*number) == plan.choices[0]).unwrap();
-        let Fixture { balancer, db, now, .. } = &mut self.fixture;
-        balancer.record_open(agent(member), OpenOutcome::Ok(Duration::from_millis(1)), *now);
+        let member = (1..=3)
+            .find(|number| agent(*number) == plan.choices[0])
+            .unwrap();
+        let Fixture {
+            balancer, db, now, ..
+        } = &mut self.fixture;
+        balancer.record_open(
+            agent(member),
+            OpenOutcome::Ok(Duration::from_millis(1)),
+            *now,
+        );
         balancer.record_path(agent(member), db, 1, PathOutcome::Reached, *now);
         let routed = RoutedSession {
             agent: agent(member),
@@ -94,26 +128,49 @@ impl Traffic {
             assignment: plan.assignment,
         };
         let deadline = balancer.expectation(db).deadline;
-        let reply =
-            target(&Session { member, number: self.sessions, second, caller, percentile: draw % 100 });
+        let reply = target(&Session {
+            member,
+            number: self.sessions,
+            second,
+            caller,
+            percentile: draw % 100,
+        });
         let responses = match reply {
             Reply::After(after) if after <= deadline => {
-                vec![(after, Response::Answered { after, is_greeting: false })]
+                vec![(
+                    after,
+                    Response::Answered {
+                        after,
+                        is_greeting: false,
+                    },
+                )]
             }
-            Reply::After(after) => vec![(deadline, Response::Silent), (after, Response::Late(after))],
+            Reply::After(after) => {
+                vec![(deadline, Response::Silent), (after, Response::Late(after))]
+            }
             Reply::Fault(fault) => vec![(Duration::ZERO, Response::Failed(fault))],
             Reply::Never => vec![(deadline, Response::Silent)],
         };
-        let lasts = if reply == Reply::Never { CALLER_TIMEOUT } else { responses[responses.len() - 1].0 };
+        let lasts = if reply == Reply::Never {
+            CALLER_TIMEOUT
+        } else {
+            responses[responses.len() - 1].0
+        };
         self.open.push((*now + lasts, agent(member)));
-        self.responses.extend(responses.into_iter().map(|(after, one)| (*now + after, routed.clone(), one)));
+        self.responses.extend(
+            responses
+                .into_iter()
+                .map(|(after, one)| (*now + after, routed.clone(), one)),
+        );
         self.errors += u32::from(!matches!(reply, Reply::After(_)));
         self.served_by[member as usize - 1] += 1;
     }
 
     fn flagged(&self, is_flagged: fn(&MemberFindings) -> bool) -> Vec<u64> {
         let findings = self.fixture.balancer.findings(self.fixture.now);
-        (1..=3).filter(|number| findings.get(&agent(*number)).is_some_and(is_flagged)).collect()
+        (1..=3)
+            .filter(|number| findings.get(&agent(*number)).is_some_and(is_flagged))
+            .collect()
     }
 
     fn ejected(&self) -> Vec<u64> {
@@ -126,7 +183,13 @@ impl Traffic {
 }
 
 fn fails_on(members: &'static [u64], reply: Reply) -> impl Fn(&Session) -> Reply {
-    move |session| if members.contains(&session.member) { reply } else { Reply::After(USUAL) }
+    move |session| {
+        if members.contains(&session.member) {
+            reply
+        } else {
+            Reply::After(USUAL)
+        }
+    }
 }
 
 #[test]
@@ -141,7 +204,11 @@ fn failing_member_is_ejected_and_returns_when_it_recovers() {
             traffic.run(40, |_| Reply::After(USUAL));
             traffic.run(10, |_| Reply::After(USUAL));
             assert_eq!(traffic.ejected(), [0; 0], "{policy}");
-            assert!(traffic.served_by[0] > 15, "{policy}: {:?}", traffic.served_by);
+            assert!(
+                traffic.served_by[0] > 15,
+                "{policy}: {:?}",
+                traffic.served_by
+            );
         }
     }
 }
@@ -173,9 +240,22 @@ fn outlier_is_found_among_bad_requests_and_when_it_fails_half_the_time() {
     ];
     for fails in targets {
         let mut traffic = Traffic::warmed_up(Policy::P2c, 2);
-        traffic.run(300, |session| if fails(session) { reset } else { Reply::After(USUAL) });
+        traffic.run(300, |session| {
+            if fails(session) {
+                reset
+            } else {
+                Reply::After(USUAL)
+            }
+        });
         assert!(!traffic.ejections.is_empty());
-        assert!(traffic.ejections.iter().all(|(ejected, _)| *ejected == agent(1)), "{:?}", traffic.ejections);
+        assert!(
+            traffic
+                .ejections
+                .iter()
+                .all(|(ejected, _)| *ejected == agent(1)),
+            "{:?}",
+            traffic.ejections
+        );
     }
 }
 
@@ -207,7 +287,13 @@ fn callers_and_shared_faults_eject_nobody() {
         |session| if session.percentile < 50 { POLL } else { OK },
         |_| Reply::Never,
         |session| [OK, ERROR, OK, Reply::Never][session.second as usize / 20 % 4],
-        |session| if session.second / 30 % 2 == 0 { OK } else { Reply::After(USUAL * 8) },
+        |session| {
+            if session.second / 30 % 2 == 0 {
+                OK
+            } else {
+                Reply::After(USUAL * 8)
+            }
+        },
     ];
     for policy in POLICIES {
         for (index, target) in targets.iter().enumerate() {
@@ -225,7 +311,11 @@ fn callers_and_shared_faults_eject_nobody() {
 fn active_member_keeps_its_sessions_despite_bad_requests_or_silence() {
     let targets: [fn(&Session) -> Reply; 2] = [
         |session| {
-            if session.number % 50 < 4 { Reply::Fault(PathFault::ServerError) } else { Reply::After(USUAL) }
+            if session.number % 50 < 4 {
+                Reply::Fault(PathFault::ServerError)
+            } else {
+                Reply::After(USUAL)
+            }
         },
         |_| Reply::Never,
     ];
@@ -243,7 +333,10 @@ fn slow_member_is_named_but_not_ejected() {
     assert_eq!((traffic.slow(), traffic.ejected()), (vec![2], vec![]));
     let findings = traffic.fixture.balancer.findings(traffic.fixture.now);
     let evidence = findings[&agent(2)].slow[&traffic.fixture.db].to_string();
-    assert!(evidence.ends_with("took 400 ms or more, and another agent's take 100 ms"), "{evidence}");
+    assert!(
+        evidence.ends_with("took 400 ms or more, and another agent's take 100 ms"),
+        "{evidence}"
+    );
     traffic.run(1, |_| Reply::After(USUAL));
     assert_eq!(traffic.slow(), [0; 0]);
 }

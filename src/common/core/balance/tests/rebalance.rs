@@ -6,8 +6,16 @@ use super::*;
 fn rebalance(policy: Policy, candidates: &mut [Candidate]) -> u32 {
     let mut fixture = Fixture::with_members(candidates.len() as u64);
     let db = fixture.db.clone();
-    let request = RoutingRequest { resource: &db, policy, revision: 1, tried: &[], caller: 0 };
-    let eligible = fixture.balancer.eligible_candidates(request, candidates, fixture.now);
+    let request = RoutingRequest {
+        resource: &db,
+        policy,
+        revision: 1,
+        tried: &[],
+        caller: 0,
+    };
+    let eligible = fixture
+        .balancer
+        .eligible_candidates(request, candidates, fixture.now);
     let total = candidates.iter().map(|candidate| candidate.in_flight).sum();
     let mut retired = 0;
     for candidate in candidates.iter_mut() {
@@ -18,18 +26,37 @@ fn rebalance(policy: Policy, candidates: &mut [Candidate]) -> u32 {
     fixture.balancer.start_rebalancing(db.clone(), fixture.now);
     for _ in 0..retired {
         let chosen = fixture.rank(policy, candidates, &[]).choices[0];
-        candidates.iter_mut().find(|candidate| candidate.agent == chosen).unwrap().in_flight += 1;
+        candidates
+            .iter_mut()
+            .find(|candidate| candidate.agent == chosen)
+            .unwrap()
+            .in_flight += 1;
     }
-    assert!(!fixture.balancer.is_rebalancing(request, fixture.now + Duration::from_secs(300)));
+    assert!(
+        !fixture
+            .balancer
+            .is_rebalancing(request, fixture.now + Duration::from_secs(300))
+    );
     retired
 }
 
 #[test]
 fn rebalance_follows_tiers_and_leaves_a_group_without_healthy_members_alone() {
-    let mut candidates = [candidate(1), Candidate { tier: 1, in_flight: 9, ..candidate(2) }];
+    let mut candidates = [
+        candidate(1),
+        Candidate {
+            tier: 1,
+            in_flight: 9,
+            ..candidate(2)
+        },
+    ];
     assert_eq!(rebalance(Policy::P2c, &mut candidates), 9);
     assert_eq!(candidates[0].in_flight, 9);
-    let mut down = [Candidate { health: HealthState::Down, in_flight: 9, ..candidate(1) }];
+    let mut down = [Candidate {
+        health: HealthState::Down,
+        in_flight: 9,
+        ..candidate(1)
+    }];
     assert_eq!(rebalance(Policy::P2c, &mut down), 0);
 }
 

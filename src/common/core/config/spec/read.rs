@@ -3,16 +3,18 @@
 use serde_json::Value;
 
 use super::{
-    AgentsSpec, AuthSpec, BearerSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
-    OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsSpec,
+    AgentsSpec, AuthSpec, BearerSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec,
+    NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsSpec,
 };
 use crate::{config::LoginProtocol, settings::config_reader::SectionReader};
 
 /// Reads a resource's settings from `fields`. The caller must then call `finish` to report unknown keys.
 pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSpec {
     // Treating these as absent would leave the port open, for example after their contents are commented out.
-    for key in
-        LoginProtocol::ALL.map(LoginProtocol::as_str).into_iter().chain(["callers", "allowed_networks"])
+    for key in LoginProtocol::ALL
+        .map(LoginProtocol::as_str)
+        .into_iter()
+        .chain(["callers", "allowed_networks"])
     {
         fields.reject_null(key);
     }
@@ -22,7 +24,9 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
         fallback_targets: fields.list("fallback_targets").unwrap_or_default(),
         logins: LoginProtocol::ALL
             .into_iter()
-            .filter_map(|protocol| Some((protocol, read_block(fields, protocol.as_str(), read_login)?)))
+            .filter_map(|protocol| {
+                Some((protocol, read_block(fields, protocol.as_str(), read_login)?))
+            })
             .collect(),
         http: read_block(fields, "http", read_http),
         folder: read_name(fields, "folder"),
@@ -30,7 +34,9 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
         agents: read_agents(fields),
         policy: fields.parse("policy"),
         resume_timeout: fields.string("resume_timeout"),
-        max_sessions: fields.integer("max_sessions", 0..=u32::MAX.into()).and_then(|max| max.try_into().ok()),
+        max_sessions: fields
+            .integer("max_sessions", 0..=u32::MAX.into())
+            .and_then(|max| max.try_into().ok()),
         max_session_age: fields.string("max_session_age"),
         bandwidth: fields.string("bandwidth"),
         health_check: read_block(fields, "health_check", |fields| HealthCheckSpec {
@@ -55,7 +61,10 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
 fn read_allowed_networks(fields: &mut SectionReader<'_>) -> Vec<String> {
     let networks = fields.list("allowed_networks");
     if networks.as_ref().is_some_and(Vec::is_empty) {
-        fields.report("allowed_networks", "must not be empty; list at least one network or remove the key");
+        fields.report(
+            "allowed_networks",
+            "must not be empty; list at least one network or remove the key",
+        );
     }
     networks.unwrap_or_default()
 }
@@ -63,7 +72,11 @@ fn read_allowed_networks(fields: &mut SectionReader<'_>) -> Vec<String> {
 /// Reads `agents`, which is written as `{names: [..], labels: ..}`, or as just the names. An empty value is an
 /// error, because it looks like "no agents" but would select all of them.
 fn read_agents(fields: &mut SectionReader<'_>) -> Option<AgentsSpec> {
-    fn require_items(fields: &SectionReader<'_>, key: &str, list: Option<Vec<String>>) -> Vec<String> {
+    fn require_items(
+        fields: &SectionReader<'_>,
+        key: &str,
+        list: Option<Vec<String>>,
+    ) -> Vec<String> {
         if list.as_ref().is_some_and(Vec::is_empty) {
             fields.report(key, "must not be empty; set a value or remove the key");
         }
@@ -142,7 +155,9 @@ fn read_auth(fields: &mut SectionReader<'_>) -> AuthSpec {
     AuthSpec {
         basic: read_block(fields, "basic", password),
         ntlm: read_block(fields, "ntlm", password),
-        bearer: read_block(fields, "bearer", |fields| BearerSpec { token: read_secret_ref(fields, "token") }),
+        bearer: read_block(fields, "bearer", |fields| BearerSpec {
+            token: read_secret_ref(fields, "token"),
+        }),
         header: read_block(fields, "header", |fields| HeaderSpec {
             name: fields.string("name"),
             value: read_secret_ref(fields, "value"),
@@ -160,7 +175,9 @@ fn read_auth(fields: &mut SectionReader<'_>) -> AuthSpec {
 fn read_name(fields: &mut SectionReader<'_>, key: &'static str) -> Option<NameSpec> {
     Some(match fields.take(key)? {
         Value::String(name) => NameSpec { name: Some(name) },
-        value => read_nested(fields, key, value, |fields| NameSpec { name: fields.string("name") }),
+        value => read_nested(fields, key, value, |fields| NameSpec {
+            name: fields.string("name"),
+        }),
     })
 }
 
@@ -168,8 +185,15 @@ fn read_name(fields: &mut SectionReader<'_>, key: &'static str) -> Option<NameSp
 fn read_tls(fields: &mut SectionReader<'_>) -> Option<TlsSpec> {
     match fields.take("tls")? {
         Value::String(mode) => {
-            let mode = mode.parse().map_err(|error| fields.report("tls", error)).ok()?;
-            Some(TlsSpec { mode: Some(mode), ca: None, pin: None })
+            let mode = mode
+                .parse()
+                .map_err(|error| fields.report("tls", error))
+                .ok()?;
+            Some(TlsSpec {
+                mode: Some(mode),
+                ca: None,
+                pin: None,
+            })
         }
         value => Some(read_nested(fields, "tls", value, |fields| TlsSpec {
             mode: fields.parse("mode"),
@@ -183,8 +207,12 @@ fn read_tls(fields: &mut SectionReader<'_>) -> Option<TlsSpec> {
 /// itself. Validation later reports the field as invalid.
 fn read_secret_ref(fields: &mut SectionReader<'_>, key: &'static str) -> Option<SecretSpec> {
     let secret = match fields.take(key)? {
-        value @ Value::Object(_) => read_nested(fields, key, value, |fields| fields.string("secret")),
+        value @ Value::Object(_) => {
+            read_nested(fields, key, value, |fields| fields.string("secret"))
+        }
         _ => None,
     };
-    Some(SecretSpec { secret: secret.unwrap_or_default() })
+    Some(SecretSpec {
+        secret: secret.unwrap_or_default(),
+    })
 }

@@ -5,16 +5,16 @@ use std::{fmt, num::NonZeroU32, str::FromStr, time::Duration};
 use thiserror::Error;
 
 use super::{
-    AgentsSpec, AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, OAuthSpec,
-    PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
+    AgentsSpec, AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
+    OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
 };
 use crate::{
     bandwidth::BandwidthLimit,
     config::{
-        AgentSelector, ApplicationCheck, DatabaseUse, HealthCheckMode, HostHeader, HttpCheck, HttpConfig,
-        HttpCredentials, HttpTls, LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS, MAX_RESUME_TIMEOUT,
-        MAX_SELECTED_AGENTS, MAX_TARGETS, OAuthConfig, Protocol, Resource, ResourceKind, ResourceType,
-        SecretRef, SendExpectCheck, SourceAcl, TargetTls,
+        AgentSelector, ApplicationCheck, DatabaseUse, HealthCheckMode, HostHeader, HttpCheck,
+        HttpConfig, HttpCredentials, HttpTls, LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS,
+        MAX_RESUME_TIMEOUT, MAX_SELECTED_AGENTS, MAX_TARGETS, OAuthConfig, Protocol, Resource,
+        ResourceKind, ResourceType, SecretRef, SendExpectCheck, SourceAcl, TargetTls,
         http::{parse_header_name, parse_host_name},
         login::{AccountName, parse_sha256_hex},
         source_acl::parse_network,
@@ -47,7 +47,10 @@ impl TryFrom<ResourceSpec> for Resource {
 }
 
 impl LoginSpec {
-    pub(in crate::config) fn validate(self, protocol: LoginProtocol) -> Result<LoginConfig, SpecError> {
+    pub(in crate::config) fn validate(
+        self,
+        protocol: LoginProtocol,
+    ) -> Result<LoginConfig, SpecError> {
         SpecValidator::run(|validator| validator.validate_login(protocol, self))
     }
 }
@@ -78,12 +81,17 @@ enum ValidatedTls {
 impl SpecValidator {
     fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, SpecError> {
         let mut validator = Self::default();
-        validate(&mut validator).filter(|_| validator.errors.is_empty()).ok_or(SpecError(validator.errors))
+        validate(&mut validator)
+            .filter(|_| validator.errors.is_empty())
+            .ok_or(SpecError(validator.errors))
     }
 
     fn reject<T>(&mut self, key: &str, message: impl fmt::Display) -> Option<T> {
         let field = [&self.path[..], &[key]].concat().join(".");
-        self.errors.push(FieldError { field, message: message.to_string() });
+        self.errors.push(FieldError {
+            field,
+            message: message.to_string(),
+        });
         None
     }
 
@@ -121,7 +129,11 @@ impl SpecValidator {
     fn validate_secret_ref(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<SecretRef> {
         const EXPECTED: &str = "expected the name of a secret, such as {secret: orders-db}; \
                                 secret values are never stored in the config";
-        let name = self.require(key, spec)?.secret.parse().map_err(|_| EXPECTED);
+        let name = self
+            .require(key, spec)?
+            .secret
+            .parse()
+            .map_err(|_| EXPECTED);
         self.check(key, name).map(|secret| SecretRef { secret })
     }
 
@@ -138,21 +150,32 @@ impl SpecValidator {
             );
         }
         let health_check = spec.health_check.unwrap_or_default();
-        let probe = self.in_field("health_check", |this| this.validate_health_check(&health_check));
+        let probe = self.in_field("health_check", |this| {
+            this.validate_health_check(&health_check)
+        });
         let application_check = self.in_field("health_check", |this| {
             this.validate_application_check(kind.as_ref()?.resource_type(), health_check)
         });
         let callers = self.validate_callers(spec.callers, &spec.allowed_networks);
-        let fallback_targets = self.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
-        let agents = self.in_field("agents", |this| this.validate_agents(spec.agents.unwrap_or_default()));
-        let resume_timeout = spec.resume_timeout.and_then(|text| self.validate_resume_timeout(&text));
-        let bandwidth =
-            spec.bandwidth.and_then(|text| self.check("bandwidth", text.parse::<BandwidthLimit>()));
+        let fallback_targets =
+            self.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
+        let agents = self.in_field("agents", |this| {
+            this.validate_agents(spec.agents.unwrap_or_default())
+        });
+        let resume_timeout = spec
+            .resume_timeout
+            .and_then(|text| self.validate_resume_timeout(&text));
+        let bandwidth = spec
+            .bandwidth
+            .and_then(|text| self.check("bandwidth", text.parse::<BandwidthLimit>()));
         let kind = kind?;
-        let max_session_age =
-            spec.max_session_age.and_then(|text| self.validate_max_session_age(kind.resource_type(), &text));
+        let max_session_age = spec
+            .max_session_age
+            .and_then(|text| self.validate_max_session_age(kind.resource_type(), &text));
         Some(Resource {
-            policy: spec.policy.unwrap_or_else(|| kind.resource_type().default_policy()),
+            policy: spec
+                .policy
+                .unwrap_or_else(|| kind.resource_type().default_policy()),
             kind,
             description: spec.description.unwrap_or_default(),
             probe: probe?,
@@ -176,7 +199,11 @@ impl SpecValidator {
         texts: &[String],
         max: usize,
     ) -> Vec<T> {
-        self.reject_if(texts.len() > max, key, format_args!("must have at most {max} entries"));
+        self.reject_if(
+            texts.len() > max,
+            key,
+            format_args!("must have at most {max} entries"),
+        );
         let mut items = Vec::new();
         for (index, text) in texts.iter().take(max).enumerate() {
             let key = format!("{key}[{index}]");
@@ -192,19 +219,30 @@ impl SpecValidator {
         items
     }
 
-    fn validate_fallback_targets(&mut self, kind: Option<&ResourceKind>, texts: &[String]) -> Vec<Target> {
+    fn validate_fallback_targets(
+        &mut self,
+        kind: Option<&ResourceKind>,
+        texts: &[String],
+    ) -> Vec<Target> {
         const KEY: &str = "fallback_targets";
         let targets: Vec<Target> = self.parse_list(KEY, texts, MAX_TARGETS - 1);
         let Some(kind) = kind else { return targets };
         for target in &targets {
             let error = match kind {
                 ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
-                    format!("not allowed for a resource of type {}", kind.resource_type())
+                    format!(
+                        "not allowed for a resource of type {}",
+                        kind.resource_type()
+                    )
                 }
-                _ if kind.target() == Some(target) => format!("`{target}` is listed more than once"),
+                _ if kind.target() == Some(target) => {
+                    format!("`{target}` is listed more than once")
+                }
                 // A port that defaults to plain HTTP must not silently replace one that defaults to TLS.
                 ResourceKind::Http(first, http) if http.tls_for(target) != http.tls_for(first) => {
-                    format!("only one of {first} and {target} uses TLS by default; set `http.tls` for both")
+                    format!(
+                        "only one of {first} and {target} uses TLS by default; set `http.tls` for both"
+                    )
                 }
                 _ => continue,
             };
@@ -216,8 +254,13 @@ impl SpecValidator {
     fn validate_agents(&mut self, spec: AgentsSpec) -> AgentSelector {
         AgentSelector {
             names: self.parse_list("names", &spec.names, MAX_SELECTED_AGENTS),
-            labels: self.parse_list("labels", &spec.labels, MAX_LABELS).into_iter().collect(),
-            quick_start: spec.quick_start.and_then(|text| self.check("quick_start", text.parse::<Target>())),
+            labels: self
+                .parse_list("labels", &spec.labels, MAX_LABELS)
+                .into_iter()
+                .collect(),
+            quick_start: spec
+                .quick_start
+                .and_then(|text| self.check("quick_start", text.parse::<Target>())),
         }
     }
 
@@ -225,9 +268,12 @@ impl SpecValidator {
         if text == "default" {
             return None;
         }
-        let timeout =
-            parse_duration(text).filter(|time| *time <= MAX_RESUME_TIMEOUT && time.subsec_nanos() == 0);
-        self.check("resume_timeout", timeout.ok_or("must be `default`, or whole seconds from 0s to 1h"))
+        let timeout = parse_duration(text)
+            .filter(|time| *time <= MAX_RESUME_TIMEOUT && time.subsec_nanos() == 0);
+        self.check(
+            "resume_timeout",
+            timeout.ok_or("must be `default`, or whole seconds from 0s to 1h"),
+        )
     }
 
     fn validate_max_session_age(&mut self, kind: ResourceType, text: &str) -> Option<Duration> {
@@ -244,20 +290,30 @@ impl SpecValidator {
         );
         let range = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
         let age = parse_duration(text).filter(|age| range.contains(age) && age.subsec_nanos() == 0);
-        self.check(KEY, age.ok_or("must be `none`, or whole seconds from 1s to 30d"))
+        self.check(
+            KEY,
+            age.ok_or("must be `none`, or whole seconds from 1s to 30d"),
+        )
     }
 
     fn validate_kind(&mut self, spec: &mut ResourceSpec) -> Option<ResourceKind> {
-        let kind = spec.r#type.or_else(|| spec.present_settings_blocks().next()).unwrap_or(ResourceType::Tcp);
+        let kind = spec
+            .r#type
+            .or_else(|| spec.present_settings_blocks().next())
+            .unwrap_or(ResourceType::Tcp);
         if let Some(other) = spec.present_settings_blocks().find(|block| *block != kind) {
-            return self.reject(other.as_str(), format_args!("not allowed for a resource of type {kind}"));
+            return self.reject(
+                other.as_str(),
+                format_args!("not allowed for a resource of type {kind}"),
+            );
         }
         let target = match (kind.has_target(), spec.target.take()) {
             (true, Some(text)) => self.check("target", text.parse::<Target>()),
             (true, None) => self.reject("target", "required, in the form HOST:PORT"),
-            (false, Some(_)) => {
-                self.reject("target", format_args!("not allowed for a resource of type {kind}"))
-            }
+            (false, Some(_)) => self.reject(
+                "target",
+                format_args!("not allowed for a resource of type {kind}"),
+            ),
             (false, None) => None,
         };
         let name = |this: &mut Self, spec: Option<NameSpec>| {
@@ -266,9 +322,13 @@ impl SpecValidator {
         self.in_field(kind.as_str(), |this| match kind {
             ResourceType::Tcp => target.clone().map(ResourceKind::Tcp),
             ResourceType::Login(protocol) => {
-                let login =
-                    this.validate_login(protocol, spec.logins.remove(&protocol).unwrap_or_default())?;
-                Some(ResourceKind::Login(Box::new(LoginTarget { protocol, target: target.clone()?, login })))
+                let login = this
+                    .validate_login(protocol, spec.logins.remove(&protocol).unwrap_or_default())?;
+                Some(ResourceKind::Login(Box::new(LoginTarget {
+                    protocol,
+                    target: target.clone()?,
+                    login,
+                })))
             }
             ResourceType::Http => {
                 let http = this.validate_http(spec.http.take().unwrap_or_default());
@@ -289,10 +349,15 @@ impl SpecValidator {
         match (spec.disabled, spec.interval) {
             (false, None) => Some(HealthCheckMode::AgentDefault),
             (true, None) => Some(HealthCheckMode::Off),
-            (true, Some(_)) => self.reject("interval", "not allowed when health checks are disabled"),
+            (true, Some(_)) => {
+                self.reject("interval", "not allowed when health checks are disabled")
+            }
             (false, Some(Interval(interval))) => {
                 let expected = "must be a whole number of seconds between 1 second and 1 day";
-                self.check("interval", HealthCheckMode::with_interval(interval).ok_or(expected))
+                self.check(
+                    "interval",
+                    HealthCheckMode::with_interval(interval).ok_or(expected),
+                )
             }
         }
     }
@@ -330,31 +395,47 @@ impl SpecValidator {
             (Some(path), status, None, None) => {
                 let path = self.check("path", path.parse());
                 let status = status.and_then(|status| self.check("status", status.parse()));
-                Some(ApplicationCheck::Http(HttpCheck { path: path?, status: status.unwrap_or_default() }))
+                Some(ApplicationCheck::Http(HttpCheck {
+                    path: path?,
+                    status: status.unwrap_or_default(),
+                }))
             }
             (None, None, send, Some(expect)) => {
                 let send = send.and_then(|send| self.check("send", send.parse()));
                 let expect = self.check("expect", expect.parse())?;
-                Some(ApplicationCheck::SendExpect(SendExpectCheck { send, expect }))
+                Some(ApplicationCheck::SendExpect(SendExpectCheck {
+                    send,
+                    expect,
+                }))
             }
         }
     }
 
-    fn validate_callers(&mut self, callers: Option<CallerAccess>, networks: &[String]) -> Option<SourceAcl> {
+    fn validate_callers(
+        &mut self,
+        callers: Option<CallerAccess>,
+        networks: &[String],
+    ) -> Option<SourceAcl> {
         const KEY: &str = "allowed_networks";
         match (callers, networks.is_empty()) {
             (None | Some(CallerAccess::Auto), true) => Some(SourceAcl::Auto),
             (Some(CallerAccess::Open), true) => Some(SourceAcl::Open),
             (Some(CallerAccess::Token), true) => Some(SourceAcl::Token),
-            (Some(CallerAccess::Networks), true) => self.reject(KEY, "required when `callers` is `networks`"),
+            (Some(CallerAccess::Networks), true) => {
+                self.reject(KEY, "required when `callers` is `networks`")
+            }
             (Some(other @ (CallerAccess::Auto | CallerAccess::Open)), false) => {
                 self.reject(KEY, format_args!("not allowed when `callers` is `{other}`"))
             }
             (None | Some(CallerAccess::Networks | CallerAccess::Token), false) => {
                 let parsed = networks.iter().enumerate().filter_map(|(index, text)| {
-                    let invalid =
-                        || format!("invalid network `{text}`, expected an IP address or a CIDR range");
-                    self.check(&format!("{KEY}[{index}]"), parse_network(text).ok_or_else(invalid))
+                    let invalid = || {
+                        format!("invalid network `{text}`, expected an IP address or a CIDR range")
+                    };
+                    self.check(
+                        &format!("{KEY}[{index}]"),
+                        parse_network(text).ok_or_else(invalid),
+                    )
                 });
                 let networks = parsed.collect();
                 Some(match callers {
@@ -368,15 +449,28 @@ impl SpecValidator {
     fn validate_login(&mut self, protocol: LoginProtocol, spec: LoginSpec) -> Option<LoginConfig> {
         let info = protocol.info();
         for (key, is_unsupported) in [
-            ("database", spec.database.is_some() && info.database == DatabaseUse::Unsupported),
-            ("implicit_tls", spec.implicit_tls.is_some() && info.implicit_tls_ports.is_empty()),
+            (
+                "database",
+                spec.database.is_some() && info.database == DatabaseUse::Unsupported,
+            ),
+            (
+                "implicit_tls",
+                spec.implicit_tls.is_some() && info.implicit_tls_ports.is_empty(),
+            ),
         ] {
-            self.reject_if(is_unsupported, key, format_args!("not supported for type {protocol}"));
+            self.reject_if(
+                is_unsupported,
+                key,
+                format_args!("not supported for type {protocol}"),
+            );
         }
         let user = self.require("user", spec.user);
-        let user = user.and_then(|user| self.check("user", AccountName::parse_user(protocol, &user)));
+        let user =
+            user.and_then(|user| self.check("user", AccountName::parse_user(protocol, &user)));
         let password = self.validate_secret_ref("password", spec.password);
-        let database = spec.database.and_then(|name| self.check("database", name.parse()));
+        let database = spec
+            .database
+            .and_then(|name| self.check("database", name.parse()));
         let tls = match self.in_field("tls", |this| this.validate_tls(spec.tls?)) {
             None | Some(ValidatedTls::Mode(TlsMode::Prefer)) => TargetTls::Prefer,
             Some(ValidatedTls::Mode(TlsMode::Disable)) => TargetTls::Off,
@@ -393,7 +487,13 @@ impl SpecValidator {
             "implicit_tls",
             "not allowed when TLS is disabled",
         );
-        Some(LoginConfig { user: user?, password: password?, database, tls, implicit_tls })
+        Some(LoginConfig {
+            user: user?,
+            password: password?,
+            database,
+            tls,
+            implicit_tls,
+        })
     }
 
     /// Checks that the TLS fields are consistent. Returns `None` if no field is set, or after an error.
@@ -404,12 +504,13 @@ impl SpecValidator {
             (Some(TlsMode::Disable | TlsMode::Prefer | TlsMode::Require), ..) => {
                 self.reject("mode", "must be `verify` when `ca` or `pin` is set")
             }
-            (_, ca @ Some(_), None) => {
-                self.validate_secret_ref("ca", ca).map(|ca| ValidatedTls::Ca(ca.secret))
-            }
+            (_, ca @ Some(_), None) => self
+                .validate_secret_ref("ca", ca)
+                .map(|ca| ValidatedTls::Ca(ca.secret)),
             (_, None, Some(pin)) => {
                 let expected = "expected a SHA-256 certificate fingerprint (64 hexadecimal digits)";
-                self.check("pin", parse_sha256_hex(&pin).ok_or(expected)).map(ValidatedTls::Pin)
+                self.check("pin", parse_sha256_hex(&pin).ok_or(expected))
+                    .map(ValidatedTls::Pin)
             }
         }
     }
@@ -427,14 +528,21 @@ impl SpecValidator {
         let host = match (spec.host, spec.preserve_host) {
             (None, false) => Some(HostHeader::Target),
             (None, true) => Some(HostHeader::Preserve),
-            (Some(name), false) => self.check("host", parse_host_name(&name)).map(HostHeader::Named),
+            (Some(name), false) => self
+                .check("host", parse_host_name(&name))
+                .map(HostHeader::Named),
             (Some(_), true) => self.reject("host", "cannot be combined with `preserve_host`"),
         };
         let client_certificate = spec
             .client_certificate
             .and_then(|spec| self.validate_secret_ref("client_certificate", Some(spec)));
         let credentials = spec.auth.and_then(|auth| self.validate_auth(auth));
-        HttpConfig { tls, host: host.unwrap_or_default(), client_certificate, credentials }
+        HttpConfig {
+            tls,
+            host: host.unwrap_or_default(),
+            client_certificate,
+            credentials,
+        }
     }
 
     fn validate_auth(&mut self, spec: AuthSpec) -> Option<HttpCredentials> {
@@ -451,19 +559,25 @@ impl SpecValidator {
                 let (user, password) = self.in_field("auth.ntlm", |this| account(this, ntlm))?;
                 Some(HttpCredentials::Ntlm { user, password })
             }
-            (None, None, Some(bearer), None, None) => {
-                self.validate_secret_ref("auth.bearer.token", bearer.token).map(HttpCredentials::Bearer)
-            }
+            (None, None, Some(bearer), None, None) => self
+                .validate_secret_ref("auth.bearer.token", bearer.token)
+                .map(HttpCredentials::Bearer),
             (None, None, None, Some(header), None) => self.in_field("auth.header", |this| {
                 let name = this.require("name", header.name);
                 let name = name.and_then(|name| this.check("name", parse_header_name(&name)));
                 let value = this.validate_secret_ref("value", header.value);
-                Some(HttpCredentials::Header { name: name?, value: value? })
+                Some(HttpCredentials::Header {
+                    name: name?,
+                    value: value?,
+                })
             }),
             (None, None, None, None, Some(oauth)) => {
                 self.in_field("auth.oauth", |this| this.validate_oauth(oauth))
             }
-            _ => self.reject("auth", "expected exactly one of: basic, bearer, ntlm, header, oauth"),
+            _ => self.reject(
+                "auth",
+                "expected exactly one of: basic, bearer, ntlm, header, oauth",
+            ),
         }
     }
 
@@ -471,8 +585,16 @@ impl SpecValidator {
         let url = self.parse_required("token_url", spec.token_url);
         let client = self.parse_required("client_id", spec.client_id);
         let secret = self.validate_secret_ref("client_secret", spec.client_secret);
-        let scopes: Vec<_> = spec.scopes.iter().flat_map(|scope| scope.split_whitespace()).collect();
-        let scope = if scopes.is_empty() { None } else { self.check("scopes", scopes.join(" ").parse()) };
+        let scopes: Vec<_> = spec
+            .scopes
+            .iter()
+            .flat_map(|scope| scope.split_whitespace())
+            .collect();
+        let scope = if scopes.is_empty() {
+            None
+        } else {
+            self.check("scopes", scopes.join(" ").parse())
+        };
         Some(HttpCredentials::OAuth(Box::new(OAuthConfig {
             token_url: url?,
             client_id: client?,

@@ -46,7 +46,12 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(setting: Setting, stamp: Stamp, revision: Revision, previous: Option<&Self>) -> Self {
+    pub(super) fn new(
+        setting: Setting,
+        stamp: Stamp,
+        revision: Revision,
+        previous: Option<&Self>,
+    ) -> Self {
         let mut fields = EntryFields {
             setting,
             revision,
@@ -57,8 +62,10 @@ impl Entry {
         };
         if let Some(previous) = previous {
             fields.record_replaced(previous);
-            if let Some(((_, old), (_, new))) =
-                previous.setting.as_resource().zip(fields.setting.as_resource())
+            if let Some(((_, old), (_, new))) = previous
+                .setting
+                .as_resource()
+                .zip(fields.setting.as_resource())
             {
                 if new.has_same_target(old) {
                     fields.target_revision = previous.target_revision;
@@ -118,13 +125,23 @@ impl Entry {
 
     fn from_parts(fields: EntryFields, text: String) -> Self {
         let escapes = text.matches(['"', '\\']).count();
-        Self { fields, digest: Sha256::digest(&text).into(), size_bytes: text.len() + escapes + 3, text }
+        Self {
+            fields,
+            digest: Sha256::digest(&text).into(),
+            size_bytes: text.len() + escapes + 3,
+            text,
+        }
     }
 }
 
 impl EntryFields {
     fn record_replaced(&mut self, old: &Self) {
-        self.replaced.extend(old.replaced.iter().chain([&old.stamp]).filter(|stamp| **stamp != self.stamp));
+        self.replaced.extend(
+            old.replaced
+                .iter()
+                .chain([&old.stamp])
+                .filter(|stamp| **stamp != self.stamp),
+        );
         self.replaced.sort_unstable_by(|one, other| other.cmp(one));
         self.replaced.dedup();
         self.replaced.truncate(MAX_REPLACED);
@@ -169,7 +186,10 @@ impl FromStr for Entry {
     type Err = serde_json::Error;
 
     fn from_str(text: &str) -> Result<Self, serde_json::Error> {
-        Ok(Self::from_parts(serde_json::from_str(text)?, text.to_owned()))
+        Ok(Self::from_parts(
+            serde_json::from_str(text)?,
+            text.to_owned(),
+        ))
     }
 }
 

@@ -36,13 +36,24 @@ impl Horizon {
     }
 
     pub(super) fn join(self, other: Self) -> Self {
-        Self { revision: self.revision.max(other.revision), at_ms: self.at_ms.max(other.at_ms) }
+        Self {
+            revision: self.revision.max(other.revision),
+            at_ms: self.at_ms.max(other.at_ms),
+        }
     }
 
     /// Returns the horizon that also covers the oldest tombstones of `entries`, as far as they exceed the limit.
     pub(super) fn advanced_for(self, entries: &Entries) -> Self {
-        let mut tombstones: Vec<_> = entries.values().filter(|entry| is_tombstone(entry)).collect();
-        if tombstones.iter().map(|entry| entry.size_bytes()).sum::<usize>() <= MAX_TOMBSTONE_BYTES {
+        let mut tombstones: Vec<_> = entries
+            .values()
+            .filter(|entry| is_tombstone(entry))
+            .collect();
+        if tombstones
+            .iter()
+            .map(|entry| entry.size_bytes())
+            .sum::<usize>()
+            <= MAX_TOMBSTONE_BYTES
+        {
             return self;
         }
         tombstones.sort_unstable_by_key(|entry| Reverse(entry.stamp));
@@ -51,7 +62,12 @@ impl Horizon {
             bytes += entry.size_bytes();
             bytes <= MAX_TOMBSTONE_BYTES
         });
-        excess.map(|entry| Self { revision: entry.revision, at_ms: entry.stamp.at_ms }).fold(self, Self::join)
+        excess
+            .map(|entry| Self {
+                revision: entry.revision,
+                at_ms: entry.stamp.at_ms,
+            })
+            .fold(self, Self::join)
     }
 
     /// Removes the tombstones that this horizon covers.
@@ -63,5 +79,8 @@ impl Horizon {
 }
 
 fn is_tombstone(entry: &Entry) -> bool {
-    matches!(entry.setting, Setting::Resource(_, None) | Setting::Secret(_, None))
+    matches!(
+        entry.setting,
+        Setting::Resource(_, None) | Setting::Secret(_, None)
+    )
 }

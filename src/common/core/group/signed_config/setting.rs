@@ -67,7 +67,11 @@ pub struct MemberSettings {
 
 impl Default for MemberSettings {
     fn default() -> Self {
-        Self { admin_state: MemberAdminState::Enabled, weight: DEFAULT_WEIGHT, tier: 0 }
+        Self {
+            admin_state: MemberAdminState::Enabled,
+            weight: DEFAULT_WEIGHT,
+            tier: 0,
+        }
     }
 }
 
@@ -102,7 +106,11 @@ impl Setting {
 
     /// Returns the resource, if this setting is one that exists.
     pub fn as_resource(&self) -> Option<(&Name, &ResourceSetting)> {
-        if let Self::Resource(name, Some(resource)) = self { Some((name, resource)) } else { None }
+        if let Self::Resource(name, Some(resource)) = self {
+            Some((name, resource))
+        } else {
+            None
+        }
     }
 
     /// Returns whether the setting appears in a config document. Secrets and agent settings do not.
@@ -115,8 +123,13 @@ impl Setting {
             Self::Resource(name, value) => {
                 document.config.resources.remove(name);
                 document.listen.remove(name);
-                let Some(ResourceSetting { resource, listen }) = value.as_deref() else { return };
-                document.config.resources.insert(name.clone(), resource.clone());
+                let Some(ResourceSetting { resource, listen }) = value.as_deref() else {
+                    return;
+                };
+                document
+                    .config
+                    .resources
+                    .insert(name.clone(), resource.clone());
                 if *listen != ListenAddress::default() {
                     document.listen.insert(name.clone(), *listen);
                 }
@@ -134,7 +147,10 @@ impl Setting {
         let key = self.key();
         let mut compare = |field: &str, old: &dyn fmt::Display, new: &dyn fmt::Display| {
             if old.to_string() != new.to_string() {
-                lines.extend([format!("- {key} {field} {old}"), format!("+ {key} {field} {new}")]);
+                lines.extend([
+                    format!("- {key} {field} {old}"),
+                    format!("+ {key} {field} {new}"),
+                ]);
             }
         };
         match (self, newer) {
@@ -142,7 +158,11 @@ impl Setting {
                 compare("listen", &old.listen, &new.listen)
             }
             (Self::Agent(_, old), Self::Agent(_, new)) => {
-                compare("admin_state", &old.admin_state.into_str(), &new.admin_state.into_str());
+                compare(
+                    "admin_state",
+                    &old.admin_state.into_str(),
+                    &new.admin_state.into_str(),
+                );
                 compare("weight", &old.weight, &new.weight);
                 compare("tier", &old.tier, &new.tier);
             }
@@ -165,8 +185,15 @@ impl Setting {
 impl ResourceSetting {
     /// Returns whether an agent handles a session in the same way under both settings.
     pub(super) fn has_same_target(&self, other: &Self) -> bool {
-        let Resource { description, policy, probe, when_down, callers, bandwidth, .. } =
-            self.resource.clone();
+        let Resource {
+            description,
+            policy,
+            probe,
+            when_down,
+            callers,
+            bandwidth,
+            ..
+        } = self.resource.clone();
         self.resource
             == Resource {
                 description,

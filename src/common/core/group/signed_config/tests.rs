@@ -4,7 +4,10 @@ use super::{testing::*, *};
 use crate::config::{ListenAddress, Resource, SourceAcl};
 
 fn put(name: &str, port: u16) -> Setting {
-    resource(name.parse().unwrap(), Resource::new(format!("db:{port}").parse().unwrap()))
+    resource(
+        name.parse().unwrap(),
+        Resource::new(format!("db:{port}").parse().unwrap()),
+    )
 }
 
 fn delete(name: &str) -> Setting {
@@ -12,11 +15,17 @@ fn delete(name: &str) -> Setting {
 }
 
 fn at(config: &SignedConfig, now_ms: u64, setting: Setting) -> SignedConfig {
-    config.edit(vec![setting], input_at(now_ms)).unwrap_or_else(|| config.clone())
+    config
+        .edit(vec![setting], input_at(now_ms))
+        .unwrap_or_else(|| config.clone())
 }
 
 fn values(config: &SignedConfig) -> Vec<Setting> {
-    config.entries().map(|entry| entry.setting.clone()).filter(|it| it.as_resource().is_some()).collect()
+    config
+        .entries()
+        .map(|entry| entry.setting.clone())
+        .filter(|it| it.as_resource().is_some())
+        .collect()
 }
 
 #[test]
@@ -25,11 +34,26 @@ fn update_must_be_complete_and_include_the_present_config() {
     let two = at(&one, 2, put("b", 1));
     let three = at(&two, 3, put("c", 1));
     assert_eq!(three.update_since(2).unwrap().entries.len(), 1);
-    assert_eq!(two.with_update(&three.update_since(2).unwrap()), Ok(three.clone()));
-    assert_eq!(one.with_update(&three.update_since(2).unwrap()), Err(UpdateMismatch), "incomplete");
-    assert_eq!(three.with_update(&two.update_since(0).unwrap()), Err(UpdateMismatch), "older");
+    assert_eq!(
+        two.with_update(&three.update_since(2).unwrap()),
+        Ok(three.clone())
+    );
+    assert_eq!(
+        one.with_update(&three.update_since(2).unwrap()),
+        Err(UpdateMismatch),
+        "incomplete"
+    );
+    assert_eq!(
+        three.with_update(&two.update_since(0).unwrap()),
+        Err(UpdateMismatch),
+        "older"
+    );
     let fork = at(&at(&one, 4, put("b", 2)), 5, put("b", 3));
-    assert_eq!(two.with_update(&fork.update_since(0).unwrap()), Err(UpdateMismatch), "made without `two`");
+    assert_eq!(
+        two.with_update(&fork.update_since(0).unwrap()),
+        Err(UpdateMismatch),
+        "made without `two`"
+    );
 }
 
 #[test]
@@ -43,9 +67,14 @@ fn altered_entry_is_rejected() {
 
 #[test]
 fn merge_has_no_window() {
-    let backup = at(&at(&SignedConfig::default(), 1, put("busy", 1)), 2, put("gone", 1));
-    let site = (10..400)
-        .fold(at(&backup, 3, delete("gone")), |config, port| at(&config, port.into(), put("busy", port)));
+    let backup = at(
+        &at(&SignedConfig::default(), 1, put("busy", 1)),
+        2,
+        put("gone", 1),
+    );
+    let site = (10..400).fold(at(&backup, 3, delete("gone")), |config, port| {
+        at(&config, port.into(), put("busy", port))
+    });
     let store = at(&backup, 500, put("new", 1));
     let (merged, conflicts) = store.merge(&site, input_at(501));
     assert_eq!(values(&merged), [put("busy", 399), put("new", 1)]);
@@ -57,14 +86,22 @@ fn merge_has_no_window() {
 fn oldest_deletions_are_forgotten_and_stay_in_effect() {
     let backup = ["kept", "gone", "reused"]
         .iter()
-        .fold(SignedConfig::default(), |config, name| edited(&config, vec![put(name, 1)]));
+        .fold(SignedConfig::default(), |config, name| {
+            edited(&config, vec![put(name, 1)])
+        });
     let deleted = edited(&backup, vec![delete("gone"), delete("reused")]);
     let before = churned(&deleted, input_at(100));
     let site = at(&before, 200, put("reused", 2));
     assert!(site.size_bytes() < horizon::MAX_TOMBSTONE_BYTES + 1_000);
     assert!(site.entry(&delete("gone").key()).is_none());
-    assert_eq!(site.update_since(before.revision()).unwrap().entries.len(), 1);
-    assert!(site.changed_settings(&backup).any(|setting| setting == delete("gone")));
+    assert_eq!(
+        site.update_since(before.revision()).unwrap().entries.len(),
+        1
+    );
+    assert!(
+        site.changed_settings(&backup)
+            .any(|setting| setting == delete("gone"))
+    );
 
     // The head lists no ancestors after a merge, so the entries have to show what it includes.
     let site = site.merge(&site, input_at(201)).0;
@@ -74,13 +111,22 @@ fn oldest_deletions_are_forgotten_and_stay_in_effect() {
     // A restored store makes a change under a revision number that the site has forgotten.
     let store = at(&backup, 300, put("new", 1));
     assert!(store.revision() <= site.pruned_revision() && !site.includes(&store));
-    for (merged, conflicts) in [store.merge(&site, input_at(301)), site.merge(&store, input_at(301))] {
-        assert_eq!(values(&merged), [put("kept", 1), put("new", 1), put("reused", 2)]);
+    for (merged, conflicts) in [
+        store.merge(&site, input_at(301)),
+        site.merge(&store, input_at(301)),
+    ] {
+        assert_eq!(
+            values(&merged),
+            [put("kept", 1), put("new", 1), put("reused", 2)]
+        );
         assert_eq!(conflicts, []);
         assert!(merged.includes(&store) && merged.includes(&site));
     }
 
-    let declared = RevisionInput { is_low_priority: true, ..input_at(400) };
+    let declared = RevisionInput {
+        is_low_priority: true,
+        ..input_at(400)
+    };
     let declared = site.edit(vec![put("gone", 2)], declared).unwrap();
     assert!(
         declared.includes(&backup) && declared.includes(&deleted),
@@ -88,14 +134,25 @@ fn oldest_deletions_are_forgotten_and_stay_in_effect() {
     );
     let limit = Setting::Bandwidth("1Mbps".parse().unwrap());
     let merged = site.merge(&at(&backup, 4, limit.clone()), input_at(401)).0;
-    assert_eq!(merged.setting(&limit.key()), limit, "only resources and secrets can have been deleted");
+    assert_eq!(
+        merged.setting(&limit.key()),
+        limit,
+        "only resources and secrets can have been deleted"
+    );
 }
 
 #[test]
 fn conflict_is_listed_until_the_entry_is_set_again() {
     let base = at(&SignedConfig::default(), 1, put("a", 1));
-    let (merged, conflicts) = at(&base, 3, put("a", 3)).merge(&at(&base, 2, delete("a")), input_at(4));
-    assert_eq!(conflicts, [Conflict { kept: put("a", 3), discarded: delete("a") }]);
+    let (merged, conflicts) =
+        at(&base, 3, put("a", 3)).merge(&at(&base, 2, delete("a")), input_at(4));
+    assert_eq!(
+        conflicts,
+        [Conflict {
+            kept: put("a", 3),
+            discarded: delete("a")
+        }]
+    );
     let listed = |config: &SignedConfig| config.last_merge().unwrap().conflicts.len();
     assert_eq!(listed(&at(&merged, 5, put("b", 1))), 1);
     assert_eq!(listed(&at(&merged, 5, put("a", 3))), 0);
@@ -110,8 +167,13 @@ fn later_edit_wins_although_the_clock_went_back() {
 
 #[test]
 fn declaration_loses_to_an_earlier_edit_by_an_operator() {
-    let declared = RevisionInput { is_low_priority: true, ..input_at(900) };
-    let declared = SignedConfig::default().edit(vec![put("a", 1)], declared).unwrap();
+    let declared = RevisionInput {
+        is_low_priority: true,
+        ..input_at(900)
+    };
+    let declared = SignedConfig::default()
+        .edit(vec![put("a", 1)], declared)
+        .unwrap();
     let (merged, _) = declared.merge(&at(&SignedConfig::default(), 5, put("a", 2)), input_at(901));
     assert_eq!(values(&merged), [put("a", 2)]);
 }
@@ -120,13 +182,33 @@ fn declaration_loses_to_an_earlier_edit_by_an_operator() {
 fn entry_records_when_its_target_and_its_access_changed() {
     let name: Name = "a".parse().unwrap();
     let plain = Resource::new("db:1".parse().unwrap());
-    let closed = Resource { callers: SourceAcl::Token, ..plain.clone() };
-    let retargeted = Resource { callers: SourceAcl::Token, ..Resource::new("db:2".parse().unwrap()) };
-    let described = Resource { description: "text".into(), ..retargeted.clone() };
+    let closed = Resource {
+        callers: SourceAcl::Token,
+        ..plain.clone()
+    };
+    let retargeted = Resource {
+        callers: SourceAcl::Token,
+        ..Resource::new("db:2".parse().unwrap())
+    };
+    let described = Resource {
+        description: "text".into(),
+        ..retargeted.clone()
+    };
     let mut config = SignedConfig::default();
-    for (resource, expected) in [(plain, (1, 1)), (closed, (1, 2)), (retargeted, (3, 2)), (described, (3, 2))]
-    {
-        config = edited(&config, vec![Setting::resource(name.clone(), resource, ListenAddress::default())]);
+    for (resource, expected) in [
+        (plain, (1, 1)),
+        (closed, (1, 2)),
+        (retargeted, (3, 2)),
+        (described, (3, 2)),
+    ] {
+        config = edited(
+            &config,
+            vec![Setting::resource(
+                name.clone(),
+                resource,
+                ListenAddress::default(),
+            )],
+        );
         let entry = config.entries().next().unwrap();
         assert_eq!((entry.target_revision, entry.access_revision), expected);
     }
@@ -134,9 +216,15 @@ fn entry_records_when_its_target_and_its_access_changed() {
 
 #[test]
 fn diff_names_a_secret_without_its_text() {
-    let secret = StoredSecret { text: "sealed-text".into(), author: String::new(), at_ms: 1 };
-    let config =
-        edited(&SignedConfig::default(), vec![Setting::Secret("db".parse().unwrap(), Some(secret.into()))]);
+    let secret = StoredSecret {
+        text: "sealed-text".into(),
+        author: String::new(),
+        at_ms: 1,
+    };
+    let config = edited(
+        &SignedConfig::default(),
+        vec![Setting::Secret("db".parse().unwrap(), Some(secret.into()))],
+    );
     assert_eq!(config.diff_from(&SignedConfig::default()), ["+ secret db"]);
     assert!(!format!("{config:?}").contains("sealed-text"));
 }

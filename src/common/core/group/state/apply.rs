@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::{
-    AppliedProposal, ConfigChange, GroupCommand, GroupState, HealthChange, HealthRecord, MAX_CACHED_RESULTS,
-    MAX_DEPARTED_AGENTS, MemberRecord, Proposal, ProposalRejection, ProposalResult,
+    AppliedProposal, ConfigChange, GroupCommand, GroupState, HealthChange, HealthRecord,
+    MAX_CACHED_RESULTS, MAX_DEPARTED_AGENTS, MemberRecord, Proposal, ProposalRejection,
+    ProposalResult,
 };
 use crate::{
     config::AgentAttributes,
@@ -29,8 +30,10 @@ impl GroupState {
         }
         let previous_revision = self.revision;
         let applied = self.execute(proposal);
-        let result =
-            applied.map(|()| AppliedProposal { config: self.signed_config.version(), previous_revision });
+        let result = applied.map(|()| AppliedProposal {
+            config: self.signed_config.version(),
+            previous_revision,
+        });
         if self.requests.len() == MAX_CACHED_RESULTS {
             self.requests.pop_front();
         }
@@ -44,24 +47,38 @@ impl GroupState {
             GroupCommand::Join { member, .. } if self.departed.contains(member) => {
                 return Err(ProposalRejection::Departed(*member));
             }
-            GroupCommand::Join { member, name, peer_address, version } => {
+            GroupCommand::Join {
+                member,
+                name,
+                peer_address,
+                version,
+            } => {
                 let joined = MemberRecord {
                     name: name.clone(),
                     peer_address: peer_address.clone(),
                     settings: self.signed_config.member_settings(*member),
-                    health: HealthRecord { since_ms: proposal.at_ms, ..HealthRecord::default() },
+                    health: HealthRecord {
+                        since_ms: proposal.at_ms,
+                        ..HealthRecord::default()
+                    },
                     version: version.clone(),
                     attributes: AgentAttributes::default(),
                     declared_at: 0,
                 };
-                let existing = self.members.entry(*member).or_insert_with(|| joined.clone());
+                let existing = self
+                    .members
+                    .entry(*member)
+                    .or_insert_with(|| joined.clone());
                 existing.name = joined.name;
                 existing.peer_address = joined.peer_address;
                 existing.version = joined.version;
                 self.clear_unselected_health(*member);
             }
             GroupCommand::Declare { member, attributes } => {
-                let record = self.members.get_mut(member).ok_or(ProposalRejection::UnknownMember(*member))?;
+                let record = self
+                    .members
+                    .get_mut(member)
+                    .ok_or(ProposalRejection::UnknownMember(*member))?;
                 record.attributes.clone_from(attributes);
                 record.declared_at = self.revision;
                 self.clear_unselected_health(*member);
@@ -71,13 +88,19 @@ impl GroupState {
             {
                 return Err(ProposalRejection::UnknownMember(*member));
             }
-            GroupCommand::Pause { member, notice } => _ = self.pause_notices.insert(*member, notice.clone()),
-            GroupCommand::ClaimFolder { member, folder, identity } => {
-                self.set_folder_claim(*member, folder, *identity)
+            GroupCommand::Pause { member, notice } => {
+                _ = self.pause_notices.insert(*member, notice.clone())
             }
+            GroupCommand::ClaimFolder {
+                member,
+                folder,
+                identity,
+            } => self.set_folder_claim(*member, folder, *identity),
             GroupCommand::Leave { member } => self.remove_permanently(*member),
             GroupCommand::Health { changes } => {
-                changes.iter().for_each(|change| self.set_health(change, proposal.at_ms));
+                changes
+                    .iter()
+                    .for_each(|change| self.set_health(change, proposal.at_ms));
             }
             GroupCommand::Level { level } => self.level = self.level.max(*level),
         }
@@ -90,22 +113,33 @@ impl GroupState {
         if old.follows(update.head.version) {
             return Ok(());
         }
-        let new = old.with_update(update).map_err(|_| ProposalRejection::ConfigMismatch)?;
+        let new = old
+            .with_update(update)
+            .map_err(|_| ProposalRejection::ConfigMismatch)?;
         for setting in new.changed_settings(&old) {
             if let Setting::Resource(name, value) = &setting
                 && self.config.resources.get(name) != value.as_ref().map(|value| &value.resource)
             {
                 // The old target's health does not apply to the new one.
-                self.resource_health.values_mut().for_each(|health| _ = health.remove(name));
+                self.resource_health
+                    .values_mut()
+                    .for_each(|health| _ = health.remove(name));
             }
         }
-        let diff =
-            truncate(&new.diff_from(&old).join("\n"), MAX_DIFF_BYTES).lines().map(str::to_owned).collect();
+        let diff = truncate(&new.diff_from(&old).join("\n"), MAX_DIFF_BYTES)
+            .lines()
+            .map(str::to_owned)
+            .collect();
         let author = update.head.author.clone();
         if self.recent_changes.len() >= MAX_RECENT_CHANGES {
             self.recent_changes.pop_front();
         }
-        let change = ConfigChange { revision: new.revision(), author, at_ms: update.head.at_ms, diff };
+        let change = ConfigChange {
+            revision: new.revision(),
+            author,
+            at_ms: update.head.at_ms,
+            diff,
+        };
         self.recent_changes.push_back(Arc::new(change));
         self.set_config(Arc::new(new));
         self.remove_unused_folder_claims();
@@ -114,7 +148,9 @@ impl GroupState {
 
     /// Forgets a member's health reports for the resources that no longer select it.
     fn clear_unselected_health(&mut self, member: AgentId) {
-        let Some(mut health) = self.resource_health.remove(&member) else { return };
+        let Some(mut health) = self.resource_health.remove(&member) else {
+            return;
+        };
         health.retain(|resource, _| self.selects(member, resource));
         self.resource_health.insert(member, health);
     }
@@ -137,19 +173,34 @@ impl GroupState {
 
     /// Applies a health change. Changes for members or resources that have since been removed are ignored.
     fn set_health(&mut self, change: &HealthChange, at_ms: u64) {
-        let HealthChange { member: id, resource, status, detail, password } = change;
-        let health =
-            HealthRecord { status: *status, since_ms: at_ms, detail: detail.clone(), password: *password };
-        let is_selected = resource.as_ref().is_some_and(|name| self.selects(*id, name));
-        let Some(member) = self.members.get_mut(id) else { return };
+        let HealthChange {
+            member: id,
+            resource,
+            status,
+            detail,
+            password,
+        } = change;
+        let health = HealthRecord {
+            status: *status,
+            since_ms: at_ms,
+            detail: detail.clone(),
+            password: *password,
+        };
+        let is_selected = resource
+            .as_ref()
+            .is_some_and(|name| self.selects(*id, name));
+        let Some(member) = self.members.get_mut(id) else {
+            return;
+        };
         match resource {
             None if member.health.status != *status => member.health = health,
             None => member.health.detail.clone_from(detail),
             Some(name) if is_selected => {
                 let records = self.resource_health.entry(*id).or_default();
                 // A new password result is no change of status.
-                let unchanged =
-                    records.get(name).filter(|old| old.status == *status && old.password != *password);
+                let unchanged = records
+                    .get(name)
+                    .filter(|old| old.status == *status && old.password != *password);
                 let since_ms = unchanged.map_or(at_ms, |old| old.since_ms);
                 records.insert(name.clone(), HealthRecord { since_ms, ..health });
             }
@@ -175,19 +226,37 @@ mod tests {
     }
 
     fn put(target: &str) -> Vec<Setting> {
-        vec![testing::resource(name(), Resource::new(target.parse().unwrap()))]
+        vec![testing::resource(
+            name(),
+            Resource::new(target.parse().unwrap()),
+        )]
     }
 
     fn join(member: AgentId) -> GroupCommand {
-        GroupCommand::Join { member, name: "a".into(), peer_address: "a:1".into(), version: "1".into() }
+        GroupCommand::Join {
+            member,
+            name: "a".into(),
+            peer_address: "a:1".into(),
+            version: "1".into(),
+        }
     }
 
     fn apply(state: &mut GroupState, request: u128, command: GroupCommand) -> ProposalResult {
-        state.apply(&Proposal { request: RequestId(request), at_ms: 7, command })
+        state.apply(&Proposal {
+            request: RequestId(request),
+            at_ms: 7,
+            command,
+        })
     }
 
     fn install(state: &mut GroupState, request: u128, config: &SignedConfig) -> ProposalResult {
-        apply(state, request, GroupCommand::Install { update: config.update_since(0).unwrap() })
+        apply(
+            state,
+            request,
+            GroupCommand::Install {
+                update: config.update_since(0).unwrap(),
+            },
+        )
     }
 
     #[test]
@@ -198,11 +267,17 @@ mod tests {
         let mut state = GroupState::default();
         assert_eq!(
             install(&mut state, 1, &two),
-            Ok(AppliedProposal { config: two.version(), previous_revision: 0 })
+            Ok(AppliedProposal {
+                config: two.version(),
+                previous_revision: 0
+            })
         );
         assert_eq!(
             install(&mut state, 2, &one),
-            Ok(AppliedProposal { config: two.version(), previous_revision: 2 })
+            Ok(AppliedProposal {
+                config: two.version(),
+                previous_revision: 2
+            })
         );
         assert_eq!(
             install(&mut state, 3, &testing::edited(&fork, put("db:4"))),
@@ -214,23 +289,41 @@ mod tests {
     #[test]
     fn repeated_request_returns_its_first_result() {
         let member = AgentId::from_random(1);
-        let declare = GroupCommand::Declare { member, attributes: AgentAttributes::default() };
+        let declare = GroupCommand::Declare {
+            member,
+            attributes: AgentAttributes::default(),
+        };
         let mut state = GroupState::default();
-        assert_eq!(apply(&mut state, 1, declare.clone()), Err(ProposalRejection::UnknownMember(member)));
+        assert_eq!(
+            apply(&mut state, 1, declare.clone()),
+            Err(ProposalRejection::UnknownMember(member))
+        );
         apply(&mut state, 2, join(member)).unwrap();
-        assert_eq!(apply(&mut state, 1, declare.clone()), Err(ProposalRejection::UnknownMember(member)));
+        assert_eq!(
+            apply(&mut state, 1, declare.clone()),
+            Err(ProposalRejection::UnknownMember(member))
+        );
         for request in 3..MAX_CACHED_RESULTS as u128 + 3 {
             apply(&mut state, request, join(member)).unwrap();
         }
-        assert!(apply(&mut state, 1, declare).is_ok(), "the cache is bounded");
+        assert!(
+            apply(&mut state, 1, declare).is_ok(),
+            "the cache is bounded"
+        );
     }
 
     #[test]
     fn settings_apply_to_a_member_that_joins_later_and_survive_a_snapshot() {
         let member = AgentId::from_random(1);
-        let settings = MemberSettings { weight: 7, ..MemberSettings::default() };
+        let settings = MemberSettings {
+            weight: 7,
+            ..MemberSettings::default()
+        };
         let mut state = GroupState::default();
-        testing::install(&mut state, [put("db:1"), vec![Setting::Agent(member, settings)]].concat());
+        testing::install(
+            &mut state,
+            [put("db:1"), vec![Setting::Agent(member, settings)]].concat(),
+        );
         apply(&mut state, 1, join(member)).unwrap();
         assert_eq!(state.members[&member].settings, settings);
         assert_eq!(
@@ -252,10 +345,23 @@ mod tests {
         let mut state = GroupState::default();
         apply(&mut state, 1, join(member)).unwrap();
         testing::install(&mut state, put("db:1"));
-        apply(&mut state, 2, GroupCommand::Health { changes: vec![down] }).unwrap();
+        apply(
+            &mut state,
+            2,
+            GroupCommand::Health {
+                changes: vec![down],
+            },
+        )
+        .unwrap();
         testing::install(
             &mut state,
-            vec![Setting::Agent(member, MemberSettings { tier: 1, ..Default::default() })],
+            vec![Setting::Agent(
+                member,
+                MemberSettings {
+                    tier: 1,
+                    ..Default::default()
+                },
+            )],
         );
         assert_eq!(state.resource_status(member, &name()), HealthState::Down);
         testing::install(&mut state, put("db:2"));
@@ -267,7 +373,10 @@ mod tests {
         let member = AgentId::from_random(1);
         let mut state = GroupState::default();
         apply(&mut state, 1, GroupCommand::Leave { member }).unwrap();
-        assert_eq!(apply(&mut state, 2, join(member)), Err(ProposalRejection::Departed(member)));
+        assert_eq!(
+            apply(&mut state, 2, join(member)),
+            Err(ProposalRejection::Departed(member))
+        );
         for number in 2..MAX_DEPARTED_AGENTS as u64 + 9 {
             state.remove_permanently(AgentId::from_random(number));
         }
@@ -278,7 +387,11 @@ mod tests {
     fn description_of_recent_changes_is_bounded() {
         let mut state = GroupState::default();
         (1..=30).for_each(|port| testing::install(&mut state, put(&format!("db:{port}"))));
-        let revisions: Vec<_> = state.recent_changes.iter().map(|change| change.revision).collect();
+        let revisions: Vec<_> = state
+            .recent_changes
+            .iter()
+            .map(|change| change.revision)
+            .collect();
         assert_eq!(revisions, (11..=30).collect::<Vec<_>>());
     }
 }

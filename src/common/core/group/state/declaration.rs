@@ -6,7 +6,10 @@
 
 use super::{GroupState, Revision};
 use crate::{
-    config::{AgentAttributes, AgentSelector, ListenAddress, MAX_RESOURCES, QuickStartDeclaration, Resource},
+    config::{
+        AgentAttributes, AgentSelector, ListenAddress, MAX_RESOURCES, QuickStartDeclaration,
+        Resource,
+    },
     group::signed_config::{Setting, SettingKey, SignedConfig},
 };
 
@@ -40,8 +43,15 @@ pub struct Declarations<'a> {
 
 impl GroupState {
     pub fn declarations(&self) -> Declarations<'_> {
-        let members = self.members.values().map(|member| &member.attributes).collect();
-        Declarations { config: &self.signed_config, members }
+        let members = self
+            .members
+            .values()
+            .map(|member| &member.attributes)
+            .collect();
+        Declarations {
+            config: &self.signed_config,
+            members,
+        }
     }
 }
 
@@ -50,12 +60,21 @@ impl Declarations<'_> {
     pub fn status(&self, declaration: &QuickStartDeclaration) -> QuickStartStatus {
         let name = &declaration.resource;
         let Some(known) = self.config.resource(name) else {
-            return if self.has_room() { QuickStartStatus::Missing } else { QuickStartStatus::NoRoom };
+            return if self.has_room() {
+                QuickStartStatus::Missing
+            } else {
+                QuickStartStatus::NoRoom
+            };
         };
         match &known.resource.agents.quick_start {
             None => QuickStartStatus::OperatorManaged,
             Some(target) if *target == declaration.target => QuickStartStatus::Current,
-            Some(target) if self.members.iter().any(|member| member.declares(name, target)) => {
+            Some(target)
+                if self
+                    .members
+                    .iter()
+                    .any(|member| member.declares(name, target)) =>
+            {
                 QuickStartStatus::Conflict
             }
             Some(_) => QuickStartStatus::Abandoned,
@@ -63,21 +82,45 @@ impl Declarations<'_> {
     }
 
     /// Returns whether an operator has deleted the declared resource since revision `declared_at`.
-    pub fn was_deleted_since(&self, declaration: &QuickStartDeclaration, declared_at: Revision) -> bool {
-        match self.config.entry(&SettingKey::Resource(declaration.resource.clone())) {
+    pub fn was_deleted_since(
+        &self,
+        declaration: &QuickStartDeclaration,
+        declared_at: Revision,
+    ) -> bool {
+        match self
+            .config
+            .entry(&SettingKey::Resource(declaration.resource.clone()))
+        {
             Some(entry) => entry.setting.as_resource().is_none() && entry.revision > declared_at,
             None => self.config.pruned_revision() > declared_at,
         }
     }
 
     /// Returns the change that a declaration made at revision `declared_at` calls for, if any.
-    pub fn setting_for(&self, declaration: &QuickStartDeclaration, declared_at: Revision) -> Option<Setting> {
-        let QuickStartDeclaration { resource: name, target } = declaration;
+    pub fn setting_for(
+        &self,
+        declaration: &QuickStartDeclaration,
+        declared_at: Revision,
+    ) -> Option<Setting> {
+        let QuickStartDeclaration {
+            resource: name,
+            target,
+        } = declaration;
         match self.status(declaration) {
             QuickStartStatus::Missing if !self.was_deleted_since(declaration, declared_at) => {
-                let agents = AgentSelector { quick_start: Some(target.clone()), ..AgentSelector::default() };
-                let resource = Resource { agents, ..Resource::new(target.clone()) };
-                Some(Setting::resource(name.clone(), resource, ListenAddress::default()))
+                let agents = AgentSelector {
+                    quick_start: Some(target.clone()),
+                    ..AgentSelector::default()
+                };
+                let resource = Resource {
+                    agents,
+                    ..Resource::new(target.clone())
+                };
+                Some(Setting::resource(
+                    name.clone(),
+                    resource,
+                    ListenAddress::default(),
+                ))
             }
             QuickStartStatus::Abandoned => {
                 let known = self.config.resource(name)?;
@@ -96,9 +139,15 @@ impl Declarations<'_> {
     fn has_room(&self) -> bool {
         let abandoned = self.config.resources().filter(|(name, known)| {
             let target = known.resource.agents.quick_start.as_ref();
-            target.is_some_and(|target| !self.members.iter().any(|member| member.declares(name, target)))
+            target.is_some_and(|target| {
+                !self
+                    .members
+                    .iter()
+                    .any(|member| member.declares(name, target))
+            })
         });
-        self.config.resources().count() < MAX_RESOURCES && abandoned.count() < MAX_ABANDONED_RESOURCES
+        self.config.resources().count() < MAX_RESOURCES
+            && abandoned.count() < MAX_ABANDONED_RESOURCES
     }
 }
 
@@ -108,20 +157,36 @@ mod tests {
     use crate::group::signed_config::testing;
 
     fn attributes(resource: &str, target: &str) -> AgentAttributes {
-        let declared =
-            QuickStartDeclaration { resource: resource.parse().unwrap(), target: target.parse().unwrap() };
-        AgentAttributes { quick_start: Some(declared), ..AgentAttributes::default() }
+        let declared = QuickStartDeclaration {
+            resource: resource.parse().unwrap(),
+            target: target.parse().unwrap(),
+        };
+        AgentAttributes {
+            quick_start: Some(declared),
+            ..AgentAttributes::default()
+        }
     }
 
     /// Returns the config after the first of `members` has declared its resource at revision `declared_at`.
-    fn declare(config: &SignedConfig, members: &[&AgentAttributes], declared_at: Revision) -> SignedConfig {
-        let declarations = Declarations { config, members: members.to_vec() };
-        let setting = declarations.setting_for(members[0].quick_start.as_ref().unwrap(), declared_at);
+    fn declare(
+        config: &SignedConfig,
+        members: &[&AgentAttributes],
+        declared_at: Revision,
+    ) -> SignedConfig {
+        let declarations = Declarations {
+            config,
+            members: members.to_vec(),
+        };
+        let setting =
+            declarations.setting_for(members[0].quick_start.as_ref().unwrap(), declared_at);
         testing::edited(config, setting.into_iter().collect())
     }
 
     fn target(config: &SignedConfig) -> Option<String> {
-        config.resources().next().map(|(_, known)| known.resource.target().unwrap().to_string())
+        config
+            .resources()
+            .next()
+            .map(|(_, known)| known.resource.target().unwrap().to_string())
     }
 
     #[test]
@@ -129,21 +194,29 @@ mod tests {
         let old = attributes("app", "old:1");
         let new = attributes("app", "new:1");
         let config = declare(&SignedConfig::default(), &[&old], 0);
-        assert_eq!(target(&declare(&config, &[&new, &old], 1)).unwrap(), "old:1");
+        assert_eq!(
+            target(&declare(&config, &[&new, &old], 1)).unwrap(),
+            "old:1"
+        );
         assert_eq!(target(&declare(&config, &[&new], 1)).unwrap(), "new:1");
     }
 
     #[test]
     fn target_that_an_operator_chose_stays() {
         let chosen = Resource::new("chosen:1".parse().unwrap());
-        let agents =
-            AgentSelector { quick_start: Some("old:1".parse().unwrap()), ..AgentSelector::default() };
+        let agents = AgentSelector {
+            quick_start: Some("old:1".parse().unwrap()),
+            ..AgentSelector::default()
+        };
         for resource in [chosen.clone(), Resource { agents, ..chosen }] {
             let config = testing::edited(
                 &SignedConfig::default(),
                 vec![testing::resource("app".parse().unwrap(), resource)],
             );
-            assert_eq!(target(&declare(&config, &[&attributes("app", "new:1")], 1)).unwrap(), "chosen:1");
+            assert_eq!(
+                target(&declare(&config, &[&attributes("app", "new:1")], 1)).unwrap(),
+                "chosen:1"
+            );
         }
     }
 
@@ -151,7 +224,10 @@ mod tests {
     fn deleted_resource_returns_only_with_a_later_declaration() {
         let own = attributes("app", "app:1");
         let config = declare(&SignedConfig::default(), &[&own], 0);
-        let config = testing::edited(&config, vec![Setting::Resource("app".parse().unwrap(), None)]);
+        let config = testing::edited(
+            &config,
+            vec![Setting::Resource("app".parse().unwrap(), None)],
+        );
         assert_eq!(target(&declare(&config, &[&own], 1)), None);
         assert_eq!(target(&declare(&config, &[&own], 2)).unwrap(), "app:1");
     }
@@ -159,7 +235,11 @@ mod tests {
     #[test]
     fn abandoned_resources_are_limited() {
         let config = (0..20).fold(SignedConfig::default(), |config, number| {
-            declare(&config, &[&attributes(&format!("app-{number}"), "app:1")], 0)
+            declare(
+                &config,
+                &[&attributes(&format!("app-{number}"), "app:1")],
+                0,
+            )
         });
         assert_eq!(config.resources().count(), MAX_ABANDONED_RESOURCES);
     }

@@ -41,14 +41,20 @@ impl GroupState {
     /// Returns the identity that an agent's directory must have to serve `resource`, or `None` if no agent that
     /// the resource selects has published one.
     pub fn expected_folder(&self, resource: &Name) -> Option<FolderIdentity> {
-        self.folder_claims_of(resource).next().map(|claim| claim.identity)
+        self.folder_claims_of(resource)
+            .next()
+            .map(|claim| claim.identity)
     }
 
     /// Returns the names of the agents that have the directory which [`Self::expected_folder`] identifies.
     pub fn agents_with_expected_folder(&self, resource: &Name) -> Vec<&str> {
         let expected = self.expected_folder(resource);
-        let matching = self.folder_claims_of(resource).filter(|claim| Some(claim.identity) == expected);
-        matching.filter_map(|claim| Some(self.members.get(&claim.member)?.name.as_str())).collect()
+        let matching = self
+            .folder_claims_of(resource)
+            .filter(|claim| Some(claim.identity) == expected);
+        matching
+            .filter_map(|claim| Some(self.members.get(&claim.member)?.name.as_str()))
+            .collect()
     }
 
     /// Replaces or withdraws a claim. A changed claim becomes the newest, so one agent that accepts another
@@ -72,7 +78,11 @@ impl GroupState {
             }
         }
         if let Some(identity) = identity.filter(|_| self.has_resource_for_folder(folder)) {
-            self.folder_claims.push(FolderClaim { member, folder: folder.clone(), identity });
+            self.folder_claims.push(FolderClaim {
+                member,
+                folder: folder.clone(),
+                identity,
+            });
         }
     }
 
@@ -84,18 +94,28 @@ impl GroupState {
     }
 
     fn find_folder_claim(&self, member: AgentId, folder: &Name) -> Option<usize> {
-        self.folder_claims.iter().position(|claim| claim.member == member && claim.folder == *folder)
+        self.folder_claims
+            .iter()
+            .position(|claim| claim.member == member && claim.folder == *folder)
     }
 
     fn folder_claims_of<'a>(&'a self, resource: &Name) -> impl Iterator<Item = &'a FolderClaim> {
-        let kind = self.config.resources.get(resource).map(|resource| &resource.kind);
+        let kind = self
+            .config
+            .resources
+            .get(resource)
+            .map(|resource| &resource.kind);
         self.folder_claims.iter().filter(move |claim| {
-            kind.is_some_and(|kind| is_folder(kind, &claim.folder)) && self.selects(claim.member, resource)
+            kind.is_some_and(|kind| is_folder(kind, &claim.folder))
+                && self.selects(claim.member, resource)
         })
     }
 
     fn has_resource_for_folder(&self, folder: &Name) -> bool {
-        self.config.resources.values().any(|resource| is_folder(&resource.kind, folder))
+        self.config
+            .resources
+            .values()
+            .any(|resource| is_folder(&resource.kind, folder))
     }
 }
 
@@ -122,12 +142,25 @@ mod tests {
 
     fn apply(state: &mut GroupState, command: GroupCommand) {
         let request = RequestId(state.requests.len() as u128 + 1_000);
-        state.apply(&Proposal { request, at_ms: 0, command }).unwrap();
+        state
+            .apply(&Proposal {
+                request,
+                at_ms: 0,
+                command,
+            })
+            .unwrap();
     }
 
     fn claim(state: &mut GroupState, agent: u64, identity: Option<FolderIdentity>) {
         let member = AgentId::from_random(agent);
-        apply(state, GroupCommand::ClaimFolder { member, folder: name("inbox"), identity });
+        apply(
+            state,
+            GroupCommand::ClaimFolder {
+                member,
+                folder: name("inbox"),
+                identity,
+            },
+        );
     }
 
     /// Returns a group of the agents `a1` to `a3`. The resource `all` selects each, and `own` only `a3`.
@@ -159,8 +192,16 @@ mod tests {
         claim(&mut state, 2, Some(Marker(1)));
         assert_eq!(state.agents_with_expected_folder(&name("all")), ["a2"]);
         assert_eq!(state.expected_folder(&name("own")), Some(Marker(2)));
-        apply(&mut state, GroupCommand::Leave { member: AgentId::from_random(2) });
-        assert_eq!(state.agents_with_expected_folder(&name("all")), ["a1", "a3"]);
+        apply(
+            &mut state,
+            GroupCommand::Leave {
+                member: AgentId::from_random(2),
+            },
+        );
+        assert_eq!(
+            state.agents_with_expected_folder(&name("all")),
+            ["a1", "a3"]
+        );
     }
 
     #[test]

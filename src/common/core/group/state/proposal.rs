@@ -36,13 +36,28 @@ pub enum GroupCommand {
     /// Replaces the config with a later one that a gateway has signed. This is idempotent.
     Install { update: ConfigUpdate },
     /// Adds a member, or updates the name, address and version of an existing one.
-    Join { member: AgentId, name: String, peer_address: String, version: String },
+    Join {
+        member: AgentId,
+        name: String,
+        peer_address: String,
+        version: String,
+    },
     /// Records a member's labels and quick-start declaration. A gateway then creates the declared resource.
-    Declare { member: AgentId, attributes: AgentAttributes },
+    Declare {
+        member: AgentId,
+        attributes: AgentAttributes,
+    },
     /// Replaces what a member has published about the site's pauses.
-    Pause { member: AgentId, notice: PauseNotice },
+    Pause {
+        member: AgentId,
+        notice: PauseNotice,
+    },
     /// Publishes which directory a member serves as `folder`. `None` withdraws the claim.
-    ClaimFolder { member: AgentId, folder: Name, identity: Option<FolderIdentity> },
+    ClaimFolder {
+        member: AgentId,
+        folder: Name,
+        identity: Option<FolderIdentity>,
+    },
     /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
     /// A batch of health changes.
@@ -95,7 +110,9 @@ pub enum ProposalRejection {
     NotPermitted(AgentId),
     #[error("the value is not a sealed secret; encrypt it with the site's public key")]
     SecretNotSealed,
-    #[error("the group has reached its limit of {0} agents; revoke agents that are no longer in use")]
+    #[error(
+        "the group has reached its limit of {0} agents; revoke agents that are no longer in use"
+    )]
     #[strum(serialize = "too_many_agents")]
     TooManyMembers(usize),
     #[error("the request does not have a valid gateway signature")]
@@ -105,12 +122,18 @@ pub enum ProposalRejection {
          agents and revoke any that are no longer in use"
     )]
     #[strum(serialize = "feature_level_too_low")]
-    Level { needs: FeatureLevel, level: FeatureLevel },
+    Level {
+        needs: FeatureLevel,
+        level: FeatureLevel,
+    },
     #[error(
         "the group is at feature level {level}, but this agent only supports up to level {known}; upgrade the agent"
     )]
     #[strum(serialize = "agent_too_old")]
-    Outdated { known: FeatureLevel, level: FeatureLevel },
+    Outdated {
+        known: FeatureLevel,
+        level: FeatureLevel,
+    },
 }
 
 impl ProposalRejection {
@@ -144,7 +167,9 @@ impl FromStr for RequestId {
         if text.len() != 32 {
             return Err(invalid());
         }
-        u128::from_str_radix(text, 16).map(Self).map_err(|_| invalid())
+        u128::from_str_radix(text, 16)
+            .map(Self)
+            .map_err(|_| invalid())
     }
 }
 

@@ -31,9 +31,9 @@ impl ResolvedNames {
     }
 
     pub(super) fn resolves_to(&self, name: &str, ip: IpAddr) -> bool {
-        self.0
-            .get(name)
-            .is_some_and(|known| embedded_ipv4::equivalent_addresses(ip).any(|form| known.contains(&form)))
+        self.0.get(name).is_some_and(|known| {
+            embedded_ipv4::equivalent_addresses(ip).any(|form| known.contains(&form))
+        })
     }
 }
 
@@ -58,7 +58,13 @@ impl DeniedNameCache {
         self.0.retain(|name, _| denied.contains(name.as_str()));
         for name in denied {
             if !self.0.contains_key(name) {
-                self.0.insert(name.to_owned(), CachedLookup { due: Some(now), ..CachedLookup::default() });
+                self.0.insert(
+                    name.to_owned(),
+                    CachedLookup {
+                        due: Some(now),
+                        ..CachedLookup::default()
+                    },
+                );
             }
         }
     }
@@ -82,10 +88,16 @@ impl DeniedNameCache {
         now: Instant,
     ) {
         if let Some(entry) = self.0.get_mut(name) {
-            let addresses =
-                addresses.into_iter().map(embedded_ipv4::unwrap_ipv4).take(MAX_ADDRESSES_PER_NAME);
+            let addresses = addresses
+                .into_iter()
+                .map(embedded_ipv4::unwrap_ipv4)
+                .take(MAX_ADDRESSES_PER_NAME);
             let due = Some(now + REFRESH_INTERVAL);
-            *entry = CachedLookup { due, addresses: Some(addresses.collect()), is_failing: false };
+            *entry = CachedLookup {
+                due,
+                addresses: Some(addresses.collect()),
+                is_failing: false,
+            };
         }
     }
 
@@ -99,7 +111,10 @@ impl DeniedNameCache {
     }
 
     pub fn snapshot(&self) -> ResolvedNames {
-        let known = self.0.iter().filter_map(|(name, entry)| Some((name.clone(), entry.addresses.clone()?)));
+        let known = self
+            .0
+            .iter()
+            .filter_map(|(name, entry)| Some((name.clone(), entry.addresses.clone()?)));
         ResolvedNames(known.collect())
     }
 }
@@ -109,7 +124,10 @@ mod tests {
     use super::*;
 
     fn deny_rules(names: &[&str]) -> EgressRules {
-        EgressRules { allow: Vec::new(), deny: names.iter().map(|name| name.parse().unwrap()).collect() }
+        EgressRules {
+            allow: Vec::new(),
+            deny: names.iter().map(|name| name.parse().unwrap()).collect(),
+        }
     }
 
     #[test]
@@ -118,19 +136,34 @@ mod tests {
         let mut now = Instant::now();
         let rules = deny_rules(&["db.corp", "10.0.0.0/8", "*.corp"]);
         cache.sync_with_rules(&rules, now);
-        assert!(!cache.snapshot().has_all_denied_names(&rules), "nobody has looked yet");
+        assert!(
+            !cache.snapshot().has_all_denied_names(&rules),
+            "nobody has looked yet"
+        );
         assert_eq!(cache.take_due_name(now).as_deref(), Some("db.corp"));
-        assert_eq!((cache.take_due_name(now), cache.next_due()), (None, None), "one look at a time");
+        assert_eq!(
+            (cache.take_due_name(now), cache.next_due()),
+            (None, None),
+            "one look at a time"
+        );
         let address = "10.0.0.5".parse().unwrap();
         cache.record_addresses("db.corp", [address], now);
         now += REFRESH_INTERVAL;
         assert_eq!(cache.take_due_name(now).as_deref(), Some("db.corp"));
-        assert_eq!(cache.record_failure("db.corp", now), Some(1), "the first failure is reported");
+        assert_eq!(
+            cache.record_failure("db.corp", now),
+            Some(1),
+            "the first failure is reported"
+        );
         now += RETRY_INTERVAL;
         assert!(cache.take_due_name(now).is_some());
         assert_eq!(cache.record_failure("db.corp", now), None, "and not again");
         assert!(cache.snapshot().resolves_to("db.corp", address));
-        assert!(cache.snapshot().resolves_to("db.corp", "64:ff9b::10.0.0.5".parse().unwrap()));
+        assert!(
+            cache
+                .snapshot()
+                .resolves_to("db.corp", "64:ff9b::10.0.0.5".parse().unwrap())
+        );
     }
 
     #[test]
@@ -142,7 +175,11 @@ mod tests {
         cache.take_due_name(now);
         assert_eq!(cache.record_failure("gone.corp", now), Some(0));
         assert!(cache.snapshot().has_all_denied_names(&rules));
-        assert!(!cache.snapshot().resolves_to("gone.corp", "10.0.0.5".parse().unwrap()));
+        assert!(
+            !cache
+                .snapshot()
+                .resolves_to("gone.corp", "10.0.0.5".parse().unwrap())
+        );
         // A name that is no longer denied is dropped, and a late result is ignored.
         cache.sync_with_rules(&deny_rules(&[]), now);
         cache.record_addresses("gone.corp", ["10.0.0.5".parse().unwrap()], now);

@@ -24,7 +24,9 @@ pub(super) fn equivalent_addresses(ip: IpAddr) -> impl Iterator<Item = IpAddr> +
     const SIX_TO_FOUR: u128 = 0x2002;
     const LOCAL_NAT64: u128 = 0x0064_ff9b_0001;
     let behind = match ip {
-        IpAddr::V6(v6) if v6.to_bits() >> 112 == SIX_TO_FOUR => Some(low_bits_as_ipv4(v6.to_bits() >> 80)),
+        IpAddr::V6(v6) if v6.to_bits() >> 112 == SIX_TO_FOUR => {
+            Some(low_bits_as_ipv4(v6.to_bits() >> 80))
+        }
         IpAddr::V6(v6) if v6.to_bits() >> 80 == LOCAL_NAT64 => Some(low_bits_as_ipv4(v6.to_bits())),
         _ => None,
     };
@@ -45,19 +47,41 @@ mod tests {
 
     #[test]
     fn embedded_ipv4_addresses_are_unwrapped() {
-        for text in ["::ffff:10.1.2.3", "::10.1.2.3", "::ffff:0:10.1.2.3", "64:ff9b::10.1.2.3", "10.1.2.3"] {
+        for text in [
+            "::ffff:10.1.2.3",
+            "::10.1.2.3",
+            "::ffff:0:10.1.2.3",
+            "64:ff9b::10.1.2.3",
+            "10.1.2.3",
+        ] {
             assert_eq!(unwrap_ipv4(ip(text)), ip("10.1.2.3"), "{text}");
         }
-        for text in ["::", "::1", "fd00::a01:203", "2002:a01:203::1", "64:ff9b:1::a01:203"] {
+        for text in [
+            "::",
+            "::1",
+            "fd00::a01:203",
+            "2002:a01:203::1",
+            "64:ff9b:1::a01:203",
+        ] {
             assert_eq!(unwrap_ipv4(ip(text)), ip(text), "{text}");
         }
     }
 
     #[test]
     fn equivalents_include_6to4_and_nat64_destinations() {
-        for text in ["2002:a01:203::1", "64:ff9b:1::10.1.2.3", "64:ff9b::10.1.2.3"] {
-            assert!(equivalent_addresses(ip(text)).any(|form| form == ip("10.1.2.3")), "{text}");
-            assert!(equivalent_addresses(ip(text)).any(|form| form == ip(text)), "{text}");
+        for text in [
+            "2002:a01:203::1",
+            "64:ff9b:1::10.1.2.3",
+            "64:ff9b::10.1.2.3",
+        ] {
+            assert!(
+                equivalent_addresses(ip(text)).any(|form| form == ip("10.1.2.3")),
+                "{text}"
+            );
+            assert!(
+                equivalent_addresses(ip(text)).any(|form| form == ip(text)),
+                "{text}"
+            );
         }
     }
 }

@@ -19,7 +19,9 @@ pub fn reaches_listener(
     let ip = unwrap_ipv4(destination.ip());
     let bound = unwrap_ipv4(listener.ip());
     // A connection to the unspecified address goes to this host.
-    ip == bound || ip.is_unspecified() || bound.is_unspecified() && (ip.is_loopback() || is_local(ip))
+    ip == bound
+        || ip.is_unspecified()
+        || bound.is_unspecified() && (ip.is_loopback() || is_local(ip))
 }
 
 #[cfg(test)]
@@ -28,17 +30,33 @@ mod tests {
 
     fn reaches(destination: &str, listener: &str) -> bool {
         let is_local = |ip: IpAddr| ["10.0.0.7", "fd00::7"].contains(&ip.to_string().as_str());
-        reaches_listener(destination.parse().unwrap(), listener.parse().unwrap(), is_local)
+        reaches_listener(
+            destination.parse().unwrap(),
+            listener.parse().unwrap(),
+            is_local,
+        )
     }
 
     #[test]
     fn wildcard_listener_is_reached_at_every_local_address() {
         let ipv4 = ["127.0.0.1", "127.9.8.7", "0.0.0.0", "10.0.0.7"];
-        let ipv6 = ["[::]", "[::1]", "[fd00::7]", "[::ffff:127.0.0.2]", "[64:ff9b::10.0.0.7]"];
+        let ipv6 = [
+            "[::]",
+            "[::1]",
+            "[fd00::7]",
+            "[::ffff:127.0.0.2]",
+            "[64:ff9b::10.0.0.7]",
+        ];
         for listener in ["0.0.0.0:7400", "[::]:7400"] {
             for host in ipv4.iter().chain(&ipv6) {
-                assert!(reaches(&format!("{host}:7400"), listener), "{host} {listener}");
-                assert!(!reaches(&format!("{host}:7401"), listener), "{host} {listener}");
+                assert!(
+                    reaches(&format!("{host}:7400"), listener),
+                    "{host} {listener}"
+                );
+                assert!(
+                    !reaches(&format!("{host}:7401"), listener),
+                    "{host} {listener}"
+                );
             }
             assert!(!reaches("10.0.0.8:7400", listener));
         }
@@ -48,7 +66,10 @@ mod tests {
     fn specific_listener_is_reached_only_at_its_address() {
         for destination in ["127.0.0.1:9100", "[::ffff:127.0.0.1]:9100", "0.0.0.0:9100"] {
             assert!(reaches(destination, "127.0.0.1:9100"), "{destination}");
-            assert!(reaches(destination, "[::ffff:127.0.0.1]:9100"), "{destination}");
+            assert!(
+                reaches(destination, "[::ffff:127.0.0.1]:9100"),
+                "{destination}"
+            );
         }
         assert!(!reaches("127.0.0.2:9100", "127.0.0.1:9100"));
         assert!(!reaches("10.0.0.7:9100", "127.0.0.1:9100"));

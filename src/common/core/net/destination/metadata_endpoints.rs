@@ -42,7 +42,10 @@ const fn ipv4_net([a, b, c, d]: [u8; 4], length: u8) -> IpNet {
 }
 
 const fn ipv6_net([a, b, c, d, e, f, g, h]: [u16; 8], length: u8) -> IpNet {
-    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(a, b, c, d, e, f, g, h), length))
+    IpNet::V6(Ipv6Net::new_assert(
+        Ipv6Addr::new(a, b, c, d, e, f, g, h),
+        length,
+    ))
 }
 
 #[cfg(test)]
@@ -68,9 +71,19 @@ mod tests {
             "fd00:a9fe:a9fe::1",
             "fd00:42::42",
         ] {
-            assert!(find_metadata_network(text.parse().unwrap()).is_some(), "{text}");
+            assert!(
+                find_metadata_network(text.parse().unwrap()).is_some(),
+                "{text}"
+            );
         }
-        for text in ["10.0.0.1", "127.0.0.1", "::1", "100.100.100.201", "fd00::254", "8.8.8.8"] {
+        for text in [
+            "10.0.0.1",
+            "127.0.0.1",
+            "::1",
+            "100.100.100.201",
+            "fd00::254",
+            "8.8.8.8",
+        ] {
             assert_eq!(find_metadata_network(text.parse().unwrap()), None, "{text}");
         }
     }

@@ -33,8 +33,12 @@ const SPECIAL_IPV4: [Ipv4Net; 14] = [
 ];
 const GLOBAL_UNICAST_IPV6: Ipv6Net = ipv6_net(0x2000, 0, 3);
 /// The special-purpose blocks within global unicast: protocol assignments such as Teredo, documentation, and 6to4.
-const SPECIAL_IPV6: [Ipv6Net; 4] =
-    [ipv6_net(0x2001, 0, 23), ipv6_net(0x2001, 0xdb8, 32), ipv6_net(0x2002, 0, 16), ipv6_net(0x3fff, 0, 20)];
+const SPECIAL_IPV6: [Ipv6Net; 4] = [
+    ipv6_net(0x2001, 0, 23),
+    ipv6_net(0x2001, 0xdb8, 32),
+    ipv6_net(0x2002, 0, 16),
+    ipv6_net(0x3fff, 0, 20),
+];
 
 /// Permits public addresses and `allowed_networks`, except for `denied_networks` and cloud metadata services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -55,12 +59,16 @@ impl PublicEgress {
     /// Whether a request may be sent to `address`. Without TLS, only `allowed_networks` are permitted.
     pub fn permits(&self, address: IpAddr, uses_tls: bool) -> bool {
         let is_in = |networks: &[EgressNetwork], ip: IpAddr| {
-            networks.iter().any(|net| canonical_network(&net.0).contains(&ip))
+            networks
+                .iter()
+                .any(|net| canonical_network(&net.0).contains(&ip))
         };
         let is_denied = find_metadata_network(address).is_some()
-            || embedded_ipv4::equivalent_addresses(address).any(|ip| is_in(&self.denied_networks, ip));
+            || embedded_ipv4::equivalent_addresses(address)
+                .any(|ip| is_in(&self.denied_networks, ip));
         !is_denied
-            && (is_in(&self.allowed_networks, address.to_canonical()) || uses_tls && is_public(address))
+            && (is_in(&self.allowed_networks, address.to_canonical())
+                || uses_tls && is_public(address))
     }
 }
 
@@ -68,7 +76,9 @@ impl FromStr for EgressNetwork {
     type Err = EgressNetworkError;
 
     fn from_str(text: &str) -> Result<Self, EgressNetworkError> {
-        parse_network(text).map(Self).ok_or_else(|| EgressNetworkError(text.to_owned()))
+        parse_network(text)
+            .map(Self)
+            .ok_or_else(|| EgressNetworkError(text.to_owned()))
     }
 }
 
@@ -96,11 +106,17 @@ mod tests {
 
     fn policy(allowed: &[&str], denied: &[&str]) -> PublicEgress {
         let parse = |all: &[&str]| all.iter().map(|text| text.parse().unwrap()).collect();
-        PublicEgress { allowed_networks: parse(allowed), denied_networks: parse(denied) }
+        PublicEgress {
+            allowed_networks: parse(allowed),
+            denied_networks: parse(denied),
+        }
     }
 
     fn permitted<'a>(policy: &PublicEgress, addresses: &'a str, uses_tls: bool) -> Vec<&'a str> {
-        addresses.split_whitespace().filter(|text| policy.permits(text.parse().unwrap(), uses_tls)).collect()
+        addresses
+            .split_whitespace()
+            .filter(|text| policy.permits(text.parse().unwrap(), uses_tls))
+            .collect()
     }
 
     #[test]
@@ -111,23 +127,35 @@ mod tests {
             fec0::1 ff02::1";
         assert_eq!(permitted(&PublicEgress::default(), special, true), [""; 0]);
         let public = "8.8.8.8 172.32.0.1 2606:4700::1 64:ff9b::8.8.8.8";
-        assert_eq!(permitted(&PublicEgress::default(), public, true).join(" "), public);
+        assert_eq!(
+            permitted(&PublicEgress::default(), public, true).join(" "),
+            public
+        );
         assert_eq!(permitted(&PublicEgress::default(), public, false), [""; 0]);
     }
 
     #[test]
     fn allowed_networks_need_no_tls_and_denied_networks_win() {
-        let policy = policy(&["10.0.0.0/8", "169.254.0.0/16"], &["10.9.0.0/16", "8.8.8.8"]);
+        let policy = policy(
+            &["10.0.0.0/8", "169.254.0.0/16"],
+            &["10.9.0.0/16", "8.8.8.8"],
+        );
         let addresses =
             "10.0.0.1 ::ffff:10.0.0.1 10.9.0.1 169.254.169.254 8.8.8.8 64:ff9b::8.8.8.8 127.0.0.1";
         for uses_tls in [false, true] {
-            assert_eq!(permitted(&policy, addresses, uses_tls), ["10.0.0.1", "::ffff:10.0.0.1"]);
+            assert_eq!(
+                permitted(&policy, addresses, uses_tls),
+                ["10.0.0.1", "::ffff:10.0.0.1"]
+            );
         }
     }
 
     #[test]
     fn ipv4_mapped_networks_apply_to_ipv4_addresses() {
         let policy = policy(&["::ffff:10.0.0.0/104"], &["::ffff:8.8.8.0/120"]);
-        assert_eq!(permitted(&policy, "10.0.0.1 8.8.8.8 8.8.4.4", true), ["10.0.0.1", "8.8.4.4"]);
+        assert_eq!(
+            permitted(&policy, "10.0.0.1 8.8.8.8 8.8.4.4", true),
+            ["10.0.0.1", "8.8.4.4"]
+        );
     }
 }

@@ -9,7 +9,12 @@ pub const MAX_PARSED_LEN: usize = 107;
 
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Long enough not to match an HTTP method or another protocol's command.
-const SIGNATURES: [&[u8]; 4] = [V2_SIGNATURE, b"PROXY TCP4 ", b"PROXY TCP6 ", b"PROXY UNKNOWN"];
+const SIGNATURES: [&[u8]; 4] = [
+    V2_SIGNATURE,
+    b"PROXY TCP4 ",
+    b"PROXY TCP6 ",
+    b"PROXY UNKNOWN",
+];
 const V2_FIXED_LEN: usize = 16;
 
 /// On whose behalf a proxy has connected.
@@ -47,10 +52,16 @@ impl ParsedHeader {
 
 /// Parses the first bytes of a connection. IPv4-mapped addresses are returned as IPv4.
 pub fn parse(bytes: &[u8]) -> ParsedHeader {
-    let parsed = match SIGNATURES.iter().position(|signature| bytes.starts_with(signature)) {
+    let parsed = match SIGNATURES
+        .iter()
+        .position(|signature| bytes.starts_with(signature))
+    {
         Some(0) => parse_v2(bytes),
         Some(_) => parse_v1(bytes),
-        None if SIGNATURES.iter().any(|signature| signature.starts_with(bytes)) => {
+        None if SIGNATURES
+            .iter()
+            .any(|signature| signature.starts_with(bytes)) =>
+        {
             Some(ParsedHeader::Undecided)
         }
         None => Some(ParsedHeader::Absent),
@@ -59,7 +70,11 @@ pub fn parse(bytes: &[u8]) -> ParsedHeader {
 }
 
 fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
-    let Some(end) = bytes.windows(2).take(MAX_PARSED_LEN - 1).position(|pair| pair == b"\r\n") else {
+    let Some(end) = bytes
+        .windows(2)
+        .take(MAX_PARSED_LEN - 1)
+        .position(|pair| pair == b"\r\n")
+    else {
         return (bytes.len() < MAX_PARSED_LEN).then_some(ParsedHeader::Incomplete);
     };
     let fields: Vec<&str> = str::from_utf8(&bytes[..end]).ok()?.split(' ').collect();
@@ -72,7 +87,10 @@ fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
         }
         _ => return None,
     };
-    Some(ParsedHeader::Complete { len: end + 2, source })
+    Some(ParsedHeader::Complete {
+        len: end + 2,
+        source,
+    })
 }
 
 fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
@@ -81,12 +99,20 @@ fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
     };
     let len = V2_FIXED_LEN + usize::from(u16::from_be_bytes([high, low]));
     let ip_len = match (command, family) {
-        (0x20, _) => return Some(ParsedHeader::Complete { len, source: ProxySource::Local }),
+        (0x20, _) => {
+            return Some(ParsedHeader::Complete {
+                len,
+                source: ProxySource::Local,
+            });
+        }
         (0x21, 0x11) => 4,
         (0x21, 0x21) => 16,
         // Unspecified, UDP or a Unix socket.
         (0x21, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => {
-            return Some(ParsedHeader::Complete { len, source: ProxySource::Unknown });
+            return Some(ParsedHeader::Complete {
+                len,
+                source: ProxySource::Unknown,
+            });
         }
         _ => return None,
     };
@@ -95,13 +121,18 @@ fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
     if len < end {
         return None;
     }
-    let Some(block) = bytes.get(V2_FIXED_LEN..end) else { return Some(ParsedHeader::Incomplete) };
+    let Some(block) = bytes.get(V2_FIXED_LEN..end) else {
+        return Some(ParsedHeader::Incomplete);
+    };
     let ip = match ip_len {
         4 => IpAddr::from(*block.first_chunk::<4>()?),
         _ => IpAddr::from(*block.first_chunk::<16>()?),
     };
     let port = u16::from_be_bytes(*block[2 * ip_len..].first_chunk()?);
-    Some(ParsedHeader::Complete { len, source: client(ip, port) })
+    Some(ParsedHeader::Complete {
+        len,
+        source: client(ip, port),
+    })
 }
 
 fn client(ip: IpAddr, port: u16) -> ProxySource {
@@ -121,17 +152,38 @@ mod tests {
     #[test]
     fn valid_header_is_parsed_however_it_is_split() {
         let from = |text: &str| ProxySource::Client(text.parse().unwrap());
-        let ipv6 = [&[0x21, 0x21, 0, 36][..], &[0; 15], &[1], &[0; 16], &[0, 7, 0, 8]].concat();
+        let ipv6 = [
+            &[0x21, 0x21, 0, 36][..],
+            &[0; 15],
+            &[1],
+            &[0; 16],
+            &[0, 7, 0, 8],
+        ]
+        .concat();
         for (header, source) in [
-            (b"PROXY TCP4 192.0.2.1 10.0.0.1 7 443\r\n".to_vec(), from("192.0.2.1:7")),
-            (b"PROXY TCP6 ::ffff:192.0.2.1 ::1 7 443\r\n".to_vec(), from("192.0.2.1:7")),
+            (
+                b"PROXY TCP4 192.0.2.1 10.0.0.1 7 443\r\n".to_vec(),
+                from("192.0.2.1:7"),
+            ),
+            (
+                b"PROXY TCP6 ::ffff:192.0.2.1 ::1 7 443\r\n".to_vec(),
+                from("192.0.2.1:7"),
+            ),
             (b"PROXY UNKNOWN\r\n".to_vec(), ProxySource::Unknown),
             (v2(&[0x20, 0, 0, 0]), ProxySource::Local),
             (v2(&[0x21, 0, 0, 0]), ProxySource::Unknown),
-            (v2(&[0x21, 0x11, 0, 15, 192, 0, 2, 1, 10, 0, 0, 1, 0, 7, 1, 187, 4, 0, 0]), from("192.0.2.1:7")),
+            (
+                v2(&[
+                    0x21, 0x11, 0, 15, 192, 0, 2, 1, 10, 0, 0, 1, 0, 7, 1, 187, 4, 0, 0,
+                ]),
+                from("192.0.2.1:7"),
+            ),
             (v2(&ipv6), from("[::1]:7")),
         ] {
-            let complete = ParsedHeader::Complete { len: header.len(), source };
+            let complete = ParsedHeader::Complete {
+                len: header.len(),
+                source,
+            };
             assert_eq!(parse(&[&header[..], b"data\r\n"].concat()), complete);
             for end in 0..header.len() {
                 let parsed = parse(&header[..end]);
@@ -145,7 +197,12 @@ mod tests {
 
     #[test]
     fn other_input_is_absent_or_invalid() {
-        for absent in [&b"\x16\x03\x01"[..], b"PROPFIND /", b"PROXY / HTTP/1.1", b"\r\nGET"] {
+        for absent in [
+            &b"\x16\x03\x01"[..],
+            b"PROPFIND /",
+            b"PROXY / HTTP/1.1",
+            b"\r\nGET",
+        ] {
             assert_eq!(parse(absent), ParsedHeader::Absent);
         }
         for invalid in [

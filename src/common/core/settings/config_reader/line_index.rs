@@ -56,8 +56,14 @@ impl LineIndex {
                 lines.entry(path.clone()).or_insert(span.start.line());
             }
             match event {
-                Event::MappingStart(..) => stack.push(Container::Mapping { path, value_path: None }),
-                Event::SequenceStart(..) => stack.push(Container::Sequence { path, next_index: 0 }),
+                Event::MappingStart(..) => stack.push(Container::Mapping {
+                    path,
+                    value_path: None,
+                }),
+                Event::SequenceStart(..) => stack.push(Container::Sequence {
+                    path,
+                    next_index: 0,
+                }),
                 _ => {}
             }
         }
@@ -71,5 +77,7 @@ impl LineIndex {
 
 /// `path`, then each section or list that contains it, innermost first. Excludes the top level.
 pub(super) fn with_ancestors(path: &str) -> impl Iterator<Item = &str> {
-    std::iter::successors(Some(path), |path| path.rfind(['.', '[']).map(|end| &path[..end]))
+    std::iter::successors(Some(path), |path| {
+        path.rfind(['.', '[']).map(|end| &path[..end])
+    })
 }

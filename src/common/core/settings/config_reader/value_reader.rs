@@ -53,29 +53,39 @@ impl<'p> ValueReader<'p> {
         match self.value.as_str().map(str::to_ascii_lowercase).as_deref() {
             Some("true" | "yes" | "y" | "on") => Some(true),
             Some("false" | "no" | "n" | "off") => Some(false),
-            _ => self.value.as_bool().or_else(|| self.reject_type("true or false")),
+            _ => self
+                .value
+                .as_bool()
+                .or_else(|| self.reject_type("true or false")),
         }
     }
 
     /// Reads an integer within `bounds`.
     pub fn integer(&self, bounds: RangeInclusive<u64>) -> Option<u64> {
         let number = self.value.as_u64().filter(|number| bounds.contains(number));
-        number
-            .or_else(|| self.reject_type(&format!("an integer from {} to {}", bounds.start(), bounds.end())))
+        number.or_else(|| {
+            self.reject_type(&format!(
+                "an integer from {} to {}",
+                bounds.start(),
+                bounds.end()
+            ))
+        })
     }
 
     /// Reads a duration such as `500ms`, `30s`, `5m`, `1h` or `7d`.
     pub fn duration(&self) -> Option<Duration> {
         let text: String = self.parse()?;
         let expected = "expected a value such as 500ms, 30s, 5m, 1h or 7d";
-        parse_duration(&text).or_else(|| self.reject(format_args!("invalid duration `{text}`: {expected}")))
+        parse_duration(&text)
+            .or_else(|| self.reject(format_args!("invalid duration `{text}`: {expected}")))
     }
 
     /// Reads a string and parses it with [`FromStr`].
     pub fn parse<T: FromStr<Err: Display>>(&self) -> Option<T> {
         let text = self.string()?;
         // Environment files and comma-separated lists add white space, which only a path can contain on purpose.
-        let is_padded = self.problems.is_overridden(&self.path) && type_name::<T>() != type_name::<PathBuf>();
+        let is_padded =
+            self.problems.is_overridden(&self.path) && type_name::<T>() != type_name::<PathBuf>();
         self.parse_text(if is_padded { text.trim() } else { &text })
     }
 
@@ -84,11 +94,12 @@ impl<'p> ValueReader<'p> {
         // The standard library's errors for addresses do not describe the format.
         match text.parse() {
             Ok(value) => Some(value),
-            Err(_) if type_name::<T>() == type_name::<SocketAddr>() => {
-                self.reject(format_args!("invalid address `{text}`: expected IP:PORT, such as 0.0.0.0:8443"))
-            }
-            Err(_) if type_name::<T>() == type_name::<IpAddr>() => self
-                .reject(format_args!("invalid address `{text}`: expected an IP address, such as 127.0.0.1")),
+            Err(_) if type_name::<T>() == type_name::<SocketAddr>() => self.reject(format_args!(
+                "invalid address `{text}`: expected IP:PORT, such as 0.0.0.0:8443"
+            )),
+            Err(_) if type_name::<T>() == type_name::<IpAddr>() => self.reject(format_args!(
+                "invalid address `{text}`: expected an IP address, such as 127.0.0.1"
+            )),
             Err(error) => self.reject(error),
         }
     }
@@ -103,7 +114,11 @@ impl<'p> ValueReader<'p> {
         };
         let mut readers = Vec::new();
         for (index, value) in items.into_iter().enumerate() {
-            readers.push(Self { path: format!("{}[{index}]", self.path), value, problems: self.problems });
+            readers.push(Self {
+                path: format!("{}[{index}]", self.path),
+                value,
+                problems: self.problems,
+            });
         }
         Some(readers)
     }
@@ -121,18 +136,32 @@ impl<'p> ValueReader<'p> {
         let entries = self.entries().into_iter();
         Some(
             entries
-                .filter_map(|(name, entry)| entry.parse_text(&format!("{name}={}", entry.string()?)))
+                .filter_map(|(name, entry)| {
+                    entry.parse_text(&format!("{name}={}", entry.string()?))
+                })
                 .collect(),
         )
     }
 
     /// Returns the entries of a mapping whose keys the user chooses.
     pub fn entries(self) -> Vec<(String, Self)> {
-        let SectionReader { path, map, problems, .. } = self.section();
+        let SectionReader {
+            path,
+            map,
+            problems,
+            ..
+        } = self.section();
         let mut entries = Vec::new();
         for (name, value) in map {
             let path = join_path(&path, &name);
-            entries.push((name, Self { path, value, problems }));
+            entries.push((
+                name,
+                Self {
+                    path,
+                    value,
+                    problems,
+                },
+            ));
         }
         entries
     }

@@ -45,7 +45,11 @@ impl<'de> DeserializeSeed<'de> for AsWritten<'_> {
             Value::Bool(_) | Value::Number(_) => {
                 let written = String::deserialize(node)?;
                 let printed = self.0.to_string();
-                Ok(if written == printed { self.0.clone() } else { Value::String(written) })
+                Ok(if written == printed {
+                    self.0.clone()
+                } else {
+                    Value::String(written)
+                })
             }
         }
     }
@@ -77,7 +81,9 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
             let value = entries.next_value_seed(Self(&self.0[&key]))?;
             // The parser's own check treats `1` and `"1"` as different keys.
             if map.insert(key.clone(), value).is_some() {
-                return Err(serde::de::Error::custom(format_args!("duplicate mapping key: {key}")));
+                return Err(serde::de::Error::custom(format_args!(
+                    "duplicate mapping key: {key}"
+                )));
             }
         }
         Ok(Value::Object(map))
@@ -106,16 +112,22 @@ mod tests {
         let mut root = SectionReader::root(parse(&document).unwrap(), &problems);
         let mut found: Vec<_> = root.string("a").into_iter().collect();
         found.extend(root.list::<String>("b").unwrap());
-        found.extend(root.key_value_list::<String>("c").unwrap()[0].split('=').map(str::to_owned));
+        found.extend(
+            root.key_value_list::<String>("c").unwrap()[0]
+                .split('=')
+                .map(str::to_owned),
+        );
         found
     }
 
     #[test]
     fn only_scalars_that_print_as_written_have_a_type() {
-        let parsed =
-            parse("[42, -1, 0.5, true, null, ~, '7', 0042, 1e3, 0x10, 1.10, 1_000, no, True, 1e999]");
+        let parsed = parse(
+            "[42, -1, 0.5, true, null, ~, '7', 0042, 1e3, 0x10, 1.10, 1_000, no, True, 1e999]",
+        );
         let expected = json!([
-            42, -1, 0.5, true, null, null, "7", "0042", "1e3", "0x10", "1.10", "1_000", "no", "True", "1e999"
+            42, -1, 0.5, true, null, null, "7", "0042", "1e3", "0x10", "1.10", "1_000", "no",
+            "True", "1e999"
         ]);
         assert_eq!(parsed.unwrap(), expected);
         let merged = parse("a: &a {x: 01, y: 02}\nb: {<<: *a, y: [03]}").unwrap();
@@ -124,9 +136,13 @@ mod tests {
 
     #[test]
     fn documents_that_would_lose_text_are_refused() {
-        for text in
-            ["a: 1\na: 2", r#"{"a": 1, "a": 1}"#, "1: a\n'1': b", "a: !important note", "a: 1\n---\nb: 2"]
-        {
+        for text in [
+            "a: 1\na: 2",
+            r#"{"a": 1, "a": 1}"#,
+            "1: a\n'1': b",
+            "a: !important note",
+            "a: 1\n---\nb: 2",
+        ] {
             assert!(parse(text).is_err(), "{text}");
         }
     }
@@ -136,9 +152,18 @@ mod tests {
         let with_key_of = |bytes| parse(&format!("? {}\n: 1", "a".repeat(bytes)));
         assert!(with_key_of(MAX_KEY_BYTES).is_ok());
         let error = with_key_of(MAX_KEY_BYTES + 1).unwrap_err();
-        assert!(error.to_string().contains("longer than 256 bytes"), "{error}");
+        assert!(
+            error.to_string().contains("longer than 256 bytes"),
+            "{error}"
+        );
 
-        let with_copies = |count| parse(&format!("[&a {}{}]", "a".repeat(100 << 10), ", *a".repeat(count)));
+        let with_copies = |count| {
+            parse(&format!(
+                "[&a {}{}]",
+                "a".repeat(100 << 10),
+                ", *a".repeat(count)
+            ))
+        };
         assert!(with_copies(10).is_ok());
         assert!(with_copies(50).is_err());
     }

@@ -19,7 +19,9 @@ impl KeyOverrides {
     ///
     /// Panics if a path is not valid UTF-8. The binary refuses such arguments and variables at startup.
     pub fn add(&mut self, flags: impl Serialize) {
-        let Value::Object(flags) = json!(flags) else { return };
+        let Value::Object(flags) = json!(flags) else {
+            return;
+        };
         for (key, mut value) in flags {
             if let Some(items) = value.as_array_mut() {
                 items.retain(|item| item.as_str().is_none_or(|text| !text.trim().is_empty()));
@@ -62,7 +64,9 @@ impl KeyOverrides {
         let mut root = SectionReader::root(document, &problems);
         let config = read(&mut root);
         root.finish();
-        problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
+        problems
+            .into_result(origin, config)
+            .map_err(|error| error.with_line_numbers(text))
     }
 }
 

@@ -39,7 +39,11 @@ impl Server {
 }
 
 fn check_lowercase(text: &str) -> Result<(), String> {
-    if text == text.to_lowercase() { Ok(()) } else { Err("must be lowercase".into()) }
+    if text == text.to_lowercase() {
+        Ok(())
+    } else {
+        Err("must be lowercase".into())
+    }
 }
 
 fn read(text: &str, flags: Value) -> Result<Server, ConfigError> {
@@ -68,7 +72,10 @@ fn all_errors_are_reported_with_their_lines() {
 
 #[test]
 fn keys_of_absent_sections_are_suggested() {
-    for (text, hint) in [("user: a", "`user` under `login`"), ("sessions: 1", "`sessions` under `limits`")] {
+    for (text, hint) in [
+        ("user: a", "`user` under `login`"),
+        ("sessions: 1", "`sessions` under `limits`"),
+    ] {
         let error = read(text, json!({})).unwrap_err().to_string();
         assert!(error.contains("1 error") && error.contains(hint), "{error}");
     }
@@ -78,21 +85,41 @@ fn keys_of_absent_sections_are_suggested() {
 fn dump_has_defaults_and_round_trips() {
     let defaults = json!({"timeout": "30s", "limits": {"sessions": 5}, "tags": ["a"]});
     assert_eq!(Server::defaults().to_value(), defaults);
-    let server = read("{tags: [], hosts: a, login: {user: 0042}, sizes: {a: 2MiB}}", json!({})).unwrap();
-    assert_eq!(read(&to_yaml(&server.to_value()), json!({})).unwrap(), server);
-    assert_eq!(server.changed_keys(&Server::defaults()), ["tags", "hosts", "login", "sizes"]);
+    let server = read(
+        "{tags: [], hosts: a, login: {user: 0042}, sizes: {a: 2MiB}}",
+        json!({}),
+    )
+    .unwrap();
+    assert_eq!(
+        read(&to_yaml(&server.to_value()), json!({})).unwrap(),
+        server
+    );
+    assert_eq!(
+        server.changed_keys(&Server::defaults()),
+        ["tags", "hosts", "login", "sizes"]
+    );
     assert_eq!(Server::keys()[0].description, " How long to wait.");
 }
 
 #[test]
 fn flags_that_are_set_replace_the_file() {
     let file = "{timeout: 1m, limits: {sessions: 2}, hosts: [a]}";
-    let flags = json!({"timeout": null, "hosts": [" "], "limits.sessions": "3", "login.user": "007\r"});
+    let flags =
+        json!({"timeout": null, "hosts": [" "], "limits.sessions": "3", "login.user": "007\r"});
     let server = read(file, flags).unwrap();
     assert_eq!(
         server,
-        read("{timeout: 1m, limits: {sessions: 3}, hosts: [a], login: {user: 007}}", json!({})).unwrap()
+        read(
+            "{timeout: 1m, limits: {sessions: 3}, hosts: [a], login: {user: 007}}",
+            json!({})
+        )
+        .unwrap()
     );
-    let error = read(file, json!({"limits.sessions": "many"})).unwrap_err().to_string();
-    assert!(error.contains("flag or environment variable: limits.sessions: expected an integer"), "{error}");
+    let error = read(file, json!({"limits.sessions": "many"}))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("flag or environment variable: limits.sessions: expected an integer"),
+        "{error}"
+    );
 }

@@ -31,7 +31,16 @@ use crate::{
     text_value,
 };
 
-text_value!(String, IpAddr, SocketAddr, BandwidthLimit, DestinationPattern, Domain, Name, Target);
+text_value!(
+    String,
+    IpAddr,
+    SocketAddr,
+    BandwidthLimit,
+    DestinationPattern,
+    Domain,
+    Name,
+    Target
+);
 text_value!(MinTls, SecretUse, ServerPin, TokenUrl, VirtualHost);
 text_value!(PathBuf => |path| path.display().to_string());
 text_value!(EgressNetwork => |network| json!(network));
@@ -50,10 +59,17 @@ impl FromStr for ByteSize {
     fn from_str(text: &str) -> Result<Self, String> {
         SIZE_UNITS
             .iter()
-            .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(*bytes))
+            .find_map(|(unit, bytes)| {
+                text.strip_suffix(unit)?
+                    .parse::<u64>()
+                    .ok()?
+                    .checked_mul(*bytes)
+            })
             .map(Self)
             .ok_or_else(|| {
-                format!("invalid size `{text}`: expected a value such as 500B, 64KiB, 10MiB or 5GiB")
+                format!(
+                    "invalid size `{text}`: expected a value such as 500B, 64KiB, 10MiB or 5GiB"
+                )
             })
     }
 }
@@ -132,7 +148,10 @@ impl<T: ConfigValue> ConfigValue for Vec<T> {
     }
 
     fn to_value(&self) -> Value {
-        self.iter().map(T::to_value).filter(|item| !item.is_null()).collect()
+        self.iter()
+            .map(T::to_value)
+            .filter(|item| !item.is_null())
+            .collect()
     }
 
     fn shape() -> Shape {
@@ -151,7 +170,9 @@ impl<K: FromStr<Err: Display> + Display + Ord, V: ConfigValue> ConfigValue for B
     }
 
     fn to_value(&self) -> Value {
-        self.iter().map(|(name, value)| (name.to_string(), value.to_value())).collect()
+        self.iter()
+            .map(|(name, value)| (name.to_string(), value.to_value()))
+            .collect()
     }
 
     fn shape() -> Shape {
@@ -188,7 +209,11 @@ impl ConfigValue for Quotas {
         let mut section = reader.section();
         let mut quotas = Self::default();
         for &quota in Quota::ALL {
-            quotas.0.extend(section.integer(quota.as_str(), 1..=MAX_LIMIT).map(|limit| (quota, limit)));
+            quotas.0.extend(
+                section
+                    .integer(quota.as_str(), 1..=MAX_LIMIT)
+                    .map(|limit| (quota, limit)),
+            );
         }
         section.finish();
         Some(quotas)

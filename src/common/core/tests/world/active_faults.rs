@@ -28,14 +28,19 @@ impl ActiveFaults {
             Fault::Crash { node, .. } | Fault::Freeze(node) => FaultScope::Process(node),
             Fault::TargetDown(resource) => FaultScope::Target(resource),
             Fault::PathDown { agent, resource } => FaultScope::Path(agent, resource),
-            Fault::FailsFast(agent) | Fault::Slow(agent) | Fault::Exhausted(agent) | Fault::Drains(agent) => {
-                FaultScope::Member(agent)
-            }
+            Fault::FailsFast(agent)
+            | Fault::Slow(agent)
+            | Fault::Exhausted(agent)
+            | Fault::Drains(agent) => FaultScope::Member(agent),
             Fault::GatewayDrains(gateway) => FaultScope::Process(Node::Gateway(gateway)),
             Fault::ClockSkew { .. } => return,
         };
         let (on, ended) = self.0.entry(scope).or_default();
-        *on = if begins { *on + 1 } else { on.saturating_sub(1) };
+        *on = if begins {
+            *on + 1
+        } else {
+            on.saturating_sub(1)
+        };
         *ended = now;
     }
 
@@ -45,6 +50,8 @@ impl ActiveFaults {
 
     /// Whether a fault is active, or was active within the last `within` milliseconds.
     pub(crate) fn was_active_within(&self, scope: FaultScope, within: Ms, now: Ms) -> bool {
-        self.0.get(&scope).is_some_and(|(on, ended)| *on > 0 || ended + within >= now)
+        self.0
+            .get(&scope)
+            .is_some_and(|(on, ended)| *on > 0 || ended + within >= now)
     }
 }

@@ -99,27 +99,49 @@ impl SimAgent {
         self.applied = applied;
         self.state = state;
         let revision_of = |name| (name, crate::gateway::target_revision(&self.state, name));
-        let revisions: BTreeMap<_, _> = self.state.config.resources.keys().map(revision_of).collect();
-        self.probes.retain(|name, probe| revisions.get(name) == Some(&probe.revision));
+        let revisions: BTreeMap<_, _> = self
+            .state
+            .config
+            .resources
+            .keys()
+            .map(revision_of)
+            .collect();
+        self.probes
+            .retain(|name, probe| revisions.get(name) == Some(&probe.revision));
         let mut added = Vec::new();
         for (name, revision) in revisions {
             if self.probes.contains_key(name) {
                 continue;
             }
             let tracker = HealthTracker::from_status(self.state.resource_status(self.id, name));
-            self.probes.insert(name.clone(), ProbeState { revision, tracker, has_result: false });
+            self.probes.insert(
+                name.clone(),
+                ProbeState {
+                    revision,
+                    tracker,
+                    has_result: false,
+                },
+            );
             added.push(name.clone());
         }
         added
     }
 
     /// Records a health check result. Returns the jittered delay until the next check.
-    pub(crate) fn record_probe(&mut self, name: &Name, result: CheckResult, random: u64) -> Option<Ms> {
+    pub(crate) fn record_probe(
+        &mut self,
+        name: &Name,
+        result: CheckResult,
+        random: u64,
+    ) -> Option<Ms> {
         let probe = self.probes.get_mut(name)?;
         probe.tracker.record_check(result);
         probe.has_result = true;
-        let interval =
-            if probe.tracker.may_change_on_next_check() { PROBE_INTERVAL / 5 } else { PROBE_INTERVAL };
+        let interval = if probe.tracker.may_change_on_next_check() {
+            PROBE_INTERVAL / 5
+        } else {
+            PROBE_INTERVAL
+        };
         Some(interval * (80 + random % 41) / 100)
     }
 
@@ -142,6 +164,8 @@ impl SimAgent {
     }
 
     pub(crate) fn resource_status(&self, name: &Name) -> HealthState {
-        self.probes.get(name).map_or(HealthState::Up, |probe| probe.tracker.status())
+        self.probes
+            .get(name)
+            .map_or(HealthState::Up, |probe| probe.tracker.status())
     }
 }

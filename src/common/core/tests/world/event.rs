@@ -73,21 +73,32 @@ impl Simulation {
         let agent = |number: usize| self.agents[number].frozen_until;
         let gateway = |number: usize| self.gateways[number].frozen_until;
         let until = match event {
-            SimEvent::MessageArrives { tunnel, side: Side::Agent, .. }
+            SimEvent::MessageArrives {
+                tunnel,
+                side: Side::Agent,
+                ..
+            }
             | SimEvent::TargetResponds { tunnel, .. } => agent(tunnel.agent),
-            SimEvent::MessageArrives { tunnel, side: Side::Gateway, .. }
+            SimEvent::MessageArrives {
+                tunnel,
+                side: Side::Gateway,
+                ..
+            }
             | SimEvent::DialAccepted { tunnel } => gateway(tunnel.gateway),
             SimEvent::DialFailed { tunnel } => agent(tunnel.agent),
             SimEvent::UplinkDue { agent: number, .. }
             | SimEvent::AgentPings { agent: number, .. }
             | SimEvent::Probe { agent: number, .. }
             | SimEvent::ReportHealth { agent: number, .. } => agent(*number),
-            SimEvent::GatewayPings { gateway: number, .. } => gateway(*number),
+            SimEvent::GatewayPings {
+                gateway: number, ..
+            } => gateway(*number),
             SimEvent::RetryDispatch { session }
             | SimEvent::OpenTimeout { session, .. }
-            | SimEvent::SessionClosed { session } => {
-                self.sessions.get(session).map_or(0, |session| gateway(session.gateway))
-            }
+            | SimEvent::SessionClosed { session } => self
+                .sessions
+                .get(session)
+                .map_or(0, |session| gateway(session.gateway)),
             SimEvent::GroupTick
             | SimEvent::NewSession
             | SimEvent::FaultStarts(_)
@@ -100,7 +111,11 @@ impl Simulation {
 
     pub(crate) fn handle_event(&mut self, event: SimEvent) {
         match event {
-            SimEvent::MessageArrives { tunnel, side, message } => self.deliver(tunnel, side, message),
+            SimEvent::MessageArrives {
+                tunnel,
+                side,
+                message,
+            } => self.deliver(tunnel, side, message),
             SimEvent::DialAccepted { tunnel } => self.on_dial_accepted(tunnel),
             SimEvent::DialFailed { tunnel } => self.on_dial_failed(tunnel),
             SimEvent::UplinkDue { agent, boot } if self.is_current_process(agent, boot) => {
@@ -114,9 +129,11 @@ impl Simulation {
                     self.send_gateway_pings(gateway);
                 }
             }
-            SimEvent::Probe { agent, boot, resource } if self.is_current_process(agent, boot) => {
-                self.run_probe(agent, &resource)
-            }
+            SimEvent::Probe {
+                agent,
+                boot,
+                resource,
+            } if self.is_current_process(agent, boot) => self.run_probe(agent, &resource),
             SimEvent::ReportHealth { agent, boot } if self.is_current_process(agent, boot) => {
                 self.report_health(agent)
             }
@@ -124,7 +141,12 @@ impl Simulation {
             | SimEvent::AgentPings { .. }
             | SimEvent::Probe { .. }
             | SimEvent::ReportHealth { .. } => {}
-            SimEvent::TargetResponds { tunnel, session, attempt, resource } => {
+            SimEvent::TargetResponds {
+                tunnel,
+                session,
+                attempt,
+                resource,
+            } => {
                 self.on_target_response(tunnel, session, attempt, &resource);
             }
             SimEvent::GroupTick => self.on_group_tick(),

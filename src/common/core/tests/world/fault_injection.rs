@@ -21,7 +21,11 @@ impl Simulation {
         let agent = self.rng.pick_index(self.agents.len());
         let resource = self.rng.pick_index(self.resources.len());
         let member = self.ids[agent];
-        let mut settings = self.raft.latest_state().signed_config.member_settings(member);
+        let mut settings = self
+            .raft
+            .latest_state()
+            .signed_config
+            .member_settings(member);
         let choice = self.rng.pick_index(8);
         match choice {
             0 | 1 => settings.admin_state = MemberAdminState::Draining,
@@ -47,7 +51,13 @@ impl Simulation {
         let fault = self.faults[number].fault.clone();
         self.trace_event(|| format!("{} {fault:?}", if begins { "begins" } else { "ends" }));
         self.active_faults.record(&fault, begins, self.now);
-        let step = |count: &mut u32| *count = if begins { *count + 1 } else { count.saturating_sub(1) };
+        let step = |count: &mut u32| {
+            *count = if begins {
+                *count + 1
+            } else {
+                count.saturating_sub(1)
+            }
+        };
         match fault {
             Fault::Partition(from, to) if begins => self.net.partition(from, to),
             Fault::Partition(from, to) => {
@@ -61,7 +71,11 @@ impl Simulation {
             Fault::Crash { node, sends_reset } if begins => self.crash(node, sends_reset),
             Fault::Crash { node, .. } => self.restart(node),
             Fault::Freeze(node) => {
-                let until = if begins { self.now + self.faults[number].duration } else { 0 };
+                let until = if begins {
+                    self.now + self.faults[number].duration
+                } else {
+                    0
+                };
                 match node {
                     Node::Agent(agent) => self.agents[agent].frozen_until = until,
                     Node::Gateway(gateway) => self.gateways[gateway].frozen_until = until,
@@ -92,7 +106,12 @@ impl Simulation {
             self.restart(Node::Agent(number));
             return;
         }
-        for (tunnel, _) in self.agents[number].tunnels.values().copied().collect::<Vec<_>>() {
+        for (tunnel, _) in self.agents[number]
+            .tunnels
+            .values()
+            .copied()
+            .collect::<Vec<_>>()
+        {
             self.send(tunnel, Side::Gateway, TunnelMessage::AgentDrains);
         }
     }
@@ -103,7 +122,12 @@ impl Simulation {
             self.restart(Node::Gateway(number));
             return;
         }
-        for tunnel in self.gateways[number].tunnels.keys().copied().collect::<Vec<_>>() {
+        for tunnel in self.gateways[number]
+            .tunnels
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+        {
             self.send(tunnel, Side::Agent, TunnelMessage::GatewayDrains);
         }
     }
@@ -114,13 +138,19 @@ impl Simulation {
                 let agent = &mut self.agents[number];
                 agent.is_alive = false;
                 let tunnels = std::mem::take(&mut agent.tunnels);
-                tunnels.into_values().map(|(tunnel, _)| (tunnel, Side::Gateway)).collect()
+                tunnels
+                    .into_values()
+                    .map(|(tunnel, _)| (tunnel, Side::Gateway))
+                    .collect()
             }
             Node::Gateway(number) => {
                 let gateway = &mut self.gateways[number];
                 gateway.is_alive = false;
                 let tunnels = std::mem::take(&mut gateway.tunnels);
-                tunnels.into_keys().map(|tunnel| (tunnel, Side::Agent)).collect()
+                tunnels
+                    .into_keys()
+                    .map(|tunnel| (tunnel, Side::Agent))
+                    .collect()
             }
         };
         for (tunnel, side) in resets.into_iter().filter(|_| sends_reset) {
@@ -150,9 +180,22 @@ impl Simulation {
                 let state = agent.state.clone();
                 let boot = agent.boot;
                 for resource in agent.apply_state(applied, state) {
-                    self.queue.schedule(now, SimEvent::Probe { agent: number, boot, resource });
+                    self.queue.schedule(
+                        now,
+                        SimEvent::Probe {
+                            agent: number,
+                            boot,
+                            resource,
+                        },
+                    );
                 }
-                self.queue.schedule(now, SimEvent::AgentPings { agent: number, boot });
+                self.queue.schedule(
+                    now,
+                    SimEvent::AgentPings {
+                        agent: number,
+                        boot,
+                    },
+                );
                 self.run_uplink_commands(number);
             }
             Node::Gateway(number) if !self.gateways[number].is_alive => {
@@ -161,10 +204,20 @@ impl Simulation {
                 let drains = old.drains;
                 let frozen_until = old.frozen_until;
                 let view = old.view.clone();
-                self.gateways[number] =
-                    SimGateway { drains, frozen_until, view, ..SimGateway::new(number, boot, at) };
+                self.gateways[number] = SimGateway {
+                    drains,
+                    frozen_until,
+                    view,
+                    ..SimGateway::new(number, boot, at)
+                };
                 self.run_log.reset_gateway(number);
-                self.queue.schedule(now, SimEvent::GatewayPings { gateway: number, boot });
+                self.queue.schedule(
+                    now,
+                    SimEvent::GatewayPings {
+                        gateway: number,
+                        boot,
+                    },
+                );
             }
             // The end of another fault has already restarted it.
             Node::Agent(_) | Node::Gateway(_) => {}

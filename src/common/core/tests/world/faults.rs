@@ -54,16 +54,27 @@ pub(crate) fn random_faults(
             0 => (Node::Agent(agent), Node::Gateway(gateway)),
             _ => (Node::Agent(agent), Node::Agent(other)),
         };
-        let node = if rng.with_probability_percent(70) { Node::Agent(agent) } else { Node::Gateway(gateway) };
+        let node = if rng.with_probability_percent(70) {
+            Node::Agent(agent)
+        } else {
+            Node::Gateway(gateway)
+        };
         let fault = match rng.pick_index(16) {
             0 | 1 => Fault::Partition(near, far),
             2 => Fault::Partition(far, near),
             3 => Fault::LossyLink(near, far),
-            4 | 5 => Fault::Crash { node, sends_reset: rng.with_probability_percent(50) },
+            4 | 5 => Fault::Crash {
+                node,
+                sends_reset: rng.with_probability_percent(50),
+            },
             6 | 7 => Fault::Freeze(node),
             8 => Fault::ClockSkew {
                 agent,
-                by_s: if rng.with_probability_percent(50) { 3_600 } else { -3_600 },
+                by_s: if rng.with_probability_percent(50) {
+                    3_600
+                } else {
+                    -3_600
+                },
             },
             9 => Fault::TargetDown(resource),
             10 => Fault::PathDown { agent, resource },
@@ -79,7 +90,11 @@ pub(crate) fn random_faults(
         } else {
             rng.between(3_000, 20_000)
         };
-        ScheduledFault { at, duration: duration.min(until.saturating_sub(at).max(1)), fault }
+        ScheduledFault {
+            at,
+            duration: duration.min(until.saturating_sub(at).max(1)),
+            fault,
+        }
     };
     (0..count).map(one).collect()
 }

@@ -85,7 +85,8 @@ impl SimGateway {
         let own = |other: &TunnelId| other.agent == id.agent;
         let mut known = self.tunnels.keys().filter(|other| own(other));
         let stale = |other: &TunnelId| {
-            other.boot > id.boot || other.boot == id.boot && other.slot == id.slot && other.epoch >= id.epoch
+            other.boot > id.boot
+                || other.boot == id.boot && other.slot == id.slot && other.epoch >= id.epoch
         };
         if known.any(stale) {
             return None;
@@ -98,8 +99,16 @@ impl SimGateway {
             .collect();
         let restarted = fenced.iter().any(|other| other.boot != id.boot);
         let is_new = restarted || !self.tunnels.keys().any(own);
-        fenced.iter().for_each(|other| _ = self.tunnels.remove(other));
-        self.tunnels.insert(id, SimTunnel { last_received: now, drains: false });
+        fenced
+            .iter()
+            .for_each(|other| _ = self.tunnels.remove(other));
+        self.tunnels.insert(
+            id,
+            SimTunnel {
+                last_received: now,
+                drains: false,
+            },
+        );
         let member = self.members.entry(agent).or_default();
         if restarted {
             member.snapshot = None;
@@ -125,10 +134,17 @@ impl SimGateway {
     }
 
     pub(crate) fn receive_snapshot(&mut self, agent: AgentId, snapshot: SimSnapshot) {
-        let Some(member) = self.members.get_mut(&agent) else { return };
+        let Some(member) = self.members.get_mut(&agent) else {
+            return;
+        };
         let state = member.snapshot.insert(snapshot).state.clone();
-        if self.view.as_ref().is_none_or(|view| state.revision >= view.revision) {
-            self.balancer.retain_resources(|name| state.config.resources.contains_key(name));
+        if self
+            .view
+            .as_ref()
+            .is_none_or(|view| state.revision >= view.revision)
+        {
+            self.balancer
+                .retain_resources(|name| state.config.resources.contains_key(name));
             self.view = Some(state);
         }
     }
@@ -136,12 +152,14 @@ impl SimGateway {
     /// The state of all tunnels of an agent together.
     pub(crate) fn tunnel_availability(&self, agent: usize, now: Ms) -> TunnelAvailability {
         let own = self.tunnels.iter().filter(|(id, _)| id.agent == agent);
-        let each = own.map(|(_, tunnel)| match now.saturating_sub(tunnel.last_received) {
-            DEAD_TIMEOUT.. => TunnelAvailability::None,
-            _ if tunnel.drains => TunnelAvailability::Draining,
-            SUSPECT_TIMEOUT.. => TunnelAvailability::Suspect,
-            _ => TunnelAvailability::Serving,
-        });
+        let each = own.map(
+            |(_, tunnel)| match now.saturating_sub(tunnel.last_received) {
+                DEAD_TIMEOUT.. => TunnelAvailability::None,
+                _ if tunnel.drains => TunnelAvailability::Draining,
+                SUSPECT_TIMEOUT.. => TunnelAvailability::Suspect,
+                _ => TunnelAvailability::Serving,
+            },
+        );
         each.fold(TunnelAvailability::None, |sum, one| match (sum, one) {
             (TunnelAvailability::Draining, _) | (_, TunnelAvailability::Draining) => {
                 TunnelAvailability::Draining
@@ -159,10 +177,17 @@ impl SimGateway {
     /// The tunnel that a session on the agent would take.
     pub(crate) fn best_tunnel(&self, agent: usize, now: Ms) -> Option<TunnelId> {
         let open = self.tunnels.iter().filter(|(id, tunnel)| {
-            id.agent == agent && !tunnel.drains && now.saturating_sub(tunnel.last_received) < DEAD_TIMEOUT
+            id.agent == agent
+                && !tunnel.drains
+                && now.saturating_sub(tunnel.last_received) < DEAD_TIMEOUT
         });
-        open.min_by_key(|(id, tunnel)| (now.saturating_sub(tunnel.last_received) >= SUSPECT_TIMEOUT, **id))
-            .map(|(id, _)| *id)
+        open.min_by_key(|(id, tunnel)| {
+            (
+                now.saturating_sub(tunnel.last_received) >= SUSPECT_TIMEOUT,
+                **id,
+            )
+        })
+        .map(|(id, _)| *id)
     }
 
     /// The members to try; `None` while the group has reported nothing, or has no such resource.
@@ -189,7 +214,10 @@ impl SimGateway {
             tried: request.tried,
             caller: request.caller,
         };
-        Some(self.balancer.rank_candidates(routing, &candidates, random, at))
+        Some(
+            self.balancer
+                .rank_candidates(routing, &candidates, random, at),
+        )
     }
 
     pub(crate) fn candidate(
@@ -201,13 +229,18 @@ impl SimGateway {
         now: Ms,
     ) -> Candidate {
         let settings = state.signed_config.member_settings(id);
-        let snapshot = self.members.get(&id).and_then(|member| member.snapshot.as_ref());
+        let snapshot = self
+            .members
+            .get(&id)
+            .and_then(|member| member.snapshot.as_ref());
         Candidate {
             agent: id,
             tunnels: self.tunnel_availability(number, now),
             admin_state: settings.admin_state,
             revision: snapshot.map_or(0, |snapshot| snapshot.state.revision),
-            health: snapshot.map_or(HealthState::Up, |snapshot| snapshot.state.resource_status(id, resource)),
+            health: snapshot.map_or(HealthState::Up, |snapshot| {
+                snapshot.state.resource_status(id, resource)
+            }),
             weight: settings.weight,
             tier: settings.tier,
             exhausted: snapshot.is_some_and(|snapshot| snapshot.usage.is_exhausted()),

@@ -71,7 +71,8 @@ impl Simulation {
         if matches!(command, GroupCommand::Install { .. }) {
             self.run_log.config_changed = self.now;
         }
-        let at_ms = (1_800_000_000_000 + self.now as i64 + self.agents[leader].clock_ms).unsigned_abs();
+        let at_ms =
+            (1_800_000_000_000 + self.now as i64 + self.agents[leader].clock_ms).unsigned_abs();
         let answer = self.raft.append(request, at_ms, command);
         self.catch_up(leader);
         answer
@@ -91,7 +92,9 @@ impl Simulation {
             let request = self.last_request;
             let again = self.append_as(request, command);
             let twice = self.raft.latest_state();
-            self.check(|_| invariants::replicas_agree::check_applied_once(&answer, &again, &once, &twice));
+            self.check(|_| {
+                invariants::replicas_agree::check_applied_once(&answer, &again, &once, &twice)
+            });
         }
         let after = self.raft.latest_state();
         self.check(|_| invariants::replicas_agree::check_revision_is_monotonic(&before, &after));
@@ -113,14 +116,23 @@ impl Simulation {
             return;
         }
         let mut state = self.agents[agent].state.as_ref().clone();
-        self.raft.log[applied..end].iter().for_each(|proposal| drop(state.apply(proposal)));
+        self.raft.log[applied..end]
+            .iter()
+            .for_each(|proposal| drop(state.apply(proposal)));
         let replica = &state;
         let expected = self.raft.state_at(end);
         let agrees = invariants::replicas_agree::check_replica_matches(replica, &expected);
         let boot = self.agents[agent].boot;
         // The same `Arc`, so that readers can tell that nothing changed.
         for resource in self.agents[agent].apply_state(end, expected) {
-            self.queue.schedule(self.now, SimEvent::Probe { agent, boot, resource });
+            self.queue.schedule(
+                self.now,
+                SimEvent::Probe {
+                    agent,
+                    boot,
+                    resource,
+                },
+            );
         }
         self.check(|_| agrees);
         self.send_snapshots(agent);
@@ -128,19 +140,32 @@ impl Simulation {
     }
 
     pub(crate) fn send_snapshots(&mut self, agent: usize) {
-        for tunnel in self.agents[agent].tunnels.values().map(|(tunnel, _)| *tunnel).collect::<Vec<_>>() {
+        for tunnel in self.agents[agent]
+            .tunnels
+            .values()
+            .map(|(tunnel, _)| *tunnel)
+            .collect::<Vec<_>>()
+        {
             let snapshot = self.snapshot_of(agent);
-            self.send(tunnel, Side::Gateway, TunnelMessage::Snapshot(Box::new(snapshot)));
+            self.send(
+                tunnel,
+                Side::Gateway,
+                TunnelMessage::Snapshot(Box::new(snapshot)),
+            );
         }
     }
 
     pub(crate) fn snapshot_of(&self, agent: usize) -> SimSnapshot {
         let SimAgent { state, usage, .. } = &self.agents[agent];
-        SimSnapshot { state: state.clone(), usage: *usage }
+        SimSnapshot {
+            state: state.clone(),
+            usage: *usage,
+        }
     }
 
     pub(crate) fn on_group_tick(&mut self) {
-        self.queue.schedule(self.now + GROUP_TICK_INTERVAL, SimEvent::GroupTick);
+        self.queue
+            .schedule(self.now + GROUP_TICK_INTERVAL, SimEvent::GroupTick);
         let able: Vec<_> = (0..self.agents.len())
             .filter(|agent| self.agents[*agent].is_up(self.now) && self.has_majority(*agent))
             .collect();
@@ -148,7 +173,8 @@ impl Simulation {
             let leader = self.raft.leader;
             let term = self.raft.term;
             self.trace_event(|| format!("group: {leader:?} leads in term {term}"));
-            able.iter().for_each(|agent| _ = self.peers.last_contact.insert(*agent, (self.now, self.now)));
+            able.iter()
+                .for_each(|agent| _ = self.peers.last_contact.insert(*agent, (self.now, self.now)));
             self.catch_up(leader.unwrap());
         }
         let repeats = self.now >= self.peers.last_snapshot + SNAPSHOT_INTERVAL;
@@ -171,13 +197,21 @@ impl Simulation {
 
     /// Updates the leader's view of its peers' health. A member that another peer can reach is only suspect.
     fn update_peer_health(&mut self) {
-        let Some(leader) = self.raft.leader.filter(|leader| self.in_quorum(*leader)) else { return };
+        let Some(leader) = self.raft.leader.filter(|leader| self.in_quorum(*leader)) else {
+            return;
+        };
         let others = 0..self.agents.len();
         let mut changes = Vec::new();
         for agent in others.clone() {
             let by_leader = self.can_communicate(leader, agent);
-            let by_any = others.clone().any(|other| other != agent && self.can_communicate(other, agent));
-            let (near, any) = self.peers.last_contact.entry(agent).or_insert((self.now, self.now));
+            let by_any = others
+                .clone()
+                .any(|other| other != agent && self.can_communicate(other, agent));
+            let (near, any) = self
+                .peers
+                .last_contact
+                .entry(agent)
+                .or_insert((self.now, self.now));
             *near = if by_leader { self.now } else { *near };
             *any = if by_any { self.now } else { *any };
             let silent = |since: Ms| self.now >= since + PEER_TIMEOUT;
@@ -198,7 +232,8 @@ impl Simulation {
                 });
             }
         }
-        if !changes.is_empty() && self.now >= self.peers.last_health_report + HEALTH_REPORT_INTERVAL {
+        if !changes.is_empty() && self.now >= self.peers.last_health_report + HEALTH_REPORT_INTERVAL
+        {
             self.peers.last_health_report = self.now;
             self.propose(leader, GroupCommand::Health { changes });
         }
@@ -206,34 +241,54 @@ impl Simulation {
 
     /// Checks a resource, and plans the next check.
     pub(crate) fn run_probe(&mut self, agent: usize, resource: &warren_core::id::Name) {
-        let Some(number) = self.resources.iter().position(|name| name == resource) else { return };
+        let Some(number) = self.resources.iter().position(|name| name == resource) else {
+            return;
+        };
         let reached = !self.active_faults.is_active(FaultScope::Target(number))
-            && !self.active_faults.is_active(FaultScope::Path(agent, number));
+            && !self
+                .active_faults
+                .is_active(FaultScope::Path(agent, number));
         let result = match reached {
             true => warren_core::status::target_health::CheckResult::Pass,
             false => warren_core::status::target_health::CheckResult::Fail,
         };
         let before = self.agents[agent].resource_status(resource);
         let random = self.rng.next_u64();
-        let Some(next) = self.agents[agent].record_probe(resource, result, random) else { return };
+        let Some(next) = self.agents[agent].record_probe(resource, result, random) else {
+            return;
+        };
         let after = self.agents[agent].resource_status(resource);
         if before != after {
             self.trace_event(|| format!("a{agent}: {resource} is {}", after.into_str()));
-            *self.run_log.health_changes.entry((agent, number)).or_default() += 1;
+            *self
+                .run_log
+                .health_changes
+                .entry((agent, number))
+                .or_default() += 1;
         }
         let boot = self.agents[agent].boot;
-        self.queue.schedule(self.now + next, SimEvent::Probe { agent, boot, resource: resource.clone() });
+        self.queue.schedule(
+            self.now + next,
+            SimEvent::Probe {
+                agent,
+                boot,
+                resource: resource.clone(),
+            },
+        );
         self.schedule_health_report(agent);
     }
 
     /// Schedules a health report after a short delay, so that changes are batched.
     pub(crate) fn schedule_health_report(&mut self, agent: usize) {
-        if self.agents[agent].is_reporting || self.agents[agent].unreported_health_changes().is_empty() {
+        if self.agents[agent].is_reporting
+            || self.agents[agent].unreported_health_changes().is_empty()
+        {
             return;
         }
         self.agents[agent].is_reporting = true;
         let boot = self.agents[agent].boot;
-        self.queue.schedule(self.now + 1_000, SimEvent::ReportHealth { agent, boot });
+        self.queue
+            .schedule(self.now + 1_000, SimEvent::ReportHealth { agent, boot });
     }
 
     pub(crate) fn report_health(&mut self, agent: usize) {
@@ -254,7 +309,8 @@ impl Simulation {
             }
         };
         let boot = self.agents[agent].boot;
-        self.queue.schedule(self.now + wait, SimEvent::ReportHealth { agent, boot });
+        self.queue
+            .schedule(self.now + wait, SimEvent::ReportHealth { agent, boot });
     }
 
     /// Whether no fault is active, apart from clock skew.

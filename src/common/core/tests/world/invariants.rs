@@ -43,7 +43,8 @@ impl RunLog {
     /// Records the admin states in a gateway's new view.
     pub(crate) fn record_view(&mut self, gateway: usize, view: &GroupState) {
         for (id, member) in &view.members {
-            self.admin_states.insert((gateway, *id), member.settings.admin_state);
+            self.admin_states
+                .insert((gateway, *id), member.settings.admin_state);
         }
     }
 
@@ -55,7 +56,10 @@ impl RunLog {
     }
 
     pub(crate) fn record_first_attempt(&mut self, gateway: usize, at: Instant) {
-        self.first_attempts.entry(gateway).or_default().push_back(at);
+        self.first_attempts
+            .entry(gateway)
+            .or_default()
+            .push_back(at);
     }
 
     pub(crate) fn record_retry(&mut self, gateway: usize, at: Instant) {
@@ -70,7 +74,9 @@ impl RunLog {
         within: Duration,
     ) -> usize {
         let times = log.get(&of).into_iter().flatten();
-        times.filter(|time| at.saturating_duration_since(**time) <= within).count()
+        times
+            .filter(|time| at.saturating_duration_since(**time) <= within)
+            .count()
     }
 
     /// The share of all tries that went to `agent`.

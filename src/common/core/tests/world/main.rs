@@ -5,7 +5,11 @@
 //! If a run violates an invariant, it prints the seed, the faults and the last events. Runs are
 //! deterministic.
 
-#![allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "a world that cannot go on has failed")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::unwrap_in_result,
+    reason = "a world that cannot go on has failed"
+)]
 
 mod active_faults;
 mod agent;
@@ -50,7 +54,11 @@ fn invariants_hold_for_random_fault_schedules() {
     let from = env_number("WARREN_WORLD_FROM", 1);
     let seeds = env_number("WARREN_WORLD_SEEDS", DEFAULT_SEED_COUNT);
     let halves = [0, 1].map(|half| {
-        std::thread::spawn(move || (from..from + seeds).filter(|seed| seed % 2 == half).for_each(run_seed))
+        std::thread::spawn(move || {
+            (from..from + seeds)
+                .filter(|seed| seed % 2 == half)
+                .for_each(run_seed)
+        })
     });
     for half in halves {
         if let Err(panic) = half.join() {

@@ -32,11 +32,23 @@ impl Outage {
 #[test]
 fn reconnect_time_is_bounded_by_handshake_capacity() {
     for duration in [0, 10 * SECOND, 60 * SECOND] {
-        let outage = Outage { agents: 2_000, cores: 2, duration };
+        let outage = Outage {
+            agents: 2_000,
+            cores: 2,
+            duration,
+        };
         let result = outage.simulate();
         let work = 2 * outage.agents as u64 * listener::HANDSHAKE_COST / outage.cores as u64;
-        assert!(result.first < 2 * SECOND, "{outage:?}: the first one is back after {} us", result.first);
-        assert!(result.all < 35 * SECOND + 2 * work, "{outage:?}: all are back after {} us only", result.all);
+        assert!(
+            result.first < 2 * SECOND,
+            "{outage:?}: the first one is back after {} us",
+            result.first
+        );
+        assert!(
+            result.all < 35 * SECOND + 2 * work,
+            "{outage:?}: all are back after {} us only",
+            result.all
+        );
         assert!(
             result.wasted * 4 < 2 * outage.agents as u64,
             "{outage:?}: {} handshakes for nothing",
@@ -47,7 +59,12 @@ fn reconnect_time_is_bounded_by_handshake_capacity() {
 
 #[test]
 fn long_outage_causes_no_thundering_herd() {
-    let result = Outage { agents: 2_000, cores: 2, duration: 60 * SECOND }.simulate();
+    let result = Outage {
+        agents: 2_000,
+        cores: 2,
+        duration: 60 * SECOND,
+    }
+    .simulate();
     assert!(
         result.peak_dials_per_second < 1_000,
         "{} of 4000 tunnels were dialled within one second",
@@ -64,9 +81,20 @@ mod manual {
     #[ignore = "takes a minute; run `just test-slow` when the reconnect delays or the measured costs change"]
     fn published_table_matches_the_simulation() {
         let mut rows = String::new();
-        for (agents, cores) in [(1_000, 2), (10_000, 2), (10_000, 8), (100_000, 8), (100_000, 32)] {
+        for (agents, cores) in [
+            (1_000, 2),
+            (10_000, 2),
+            (10_000, 8),
+            (100_000, 8),
+            (100_000, 32),
+        ] {
             for away in [0, 60] {
-                let result = Outage { agents, cores, duration: away * SECOND }.simulate();
+                let result = Outage {
+                    agents,
+                    cores,
+                    duration: away * SECOND,
+                }
+                .simulate();
                 rows += &format!(
                     "| {agents} | {cores} | {away} s | {} | {} | {} | {} | {} | {} |\n",
                     format_seconds(result.p50),
@@ -84,7 +112,8 @@ mod manual {
         let (before, rest) = text.split_once("<!-- begin: storms -->\n").unwrap();
         let (_, after) = rest.split_once("<!-- end: storms -->").unwrap();
         let head = "| Agents | Cores | Outage | 50% reconnected | 99% reconnected | All reconnected | Peak dials/s | Wasted handshakes | Evicted handshakes |\n|---|---|---|---|---|---|---|---|---|\n";
-        let expected = format!("{before}<!-- begin: storms -->\n{head}{rows}<!-- end: storms -->{after}");
+        let expected =
+            format!("{before}<!-- begin: storms -->\n{head}{rows}<!-- end: storms -->{after}");
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(&page, expected).unwrap();
         } else {

@@ -17,15 +17,29 @@ impl Simulation {
 
     pub(crate) fn send(&mut self, tunnel: TunnelId, side: Side, message: TunnelMessage) {
         let (agent, gateway) = Self::tunnel_ends(tunnel);
-        let (from, to) = if side == Side::Gateway { (agent, gateway) } else { (gateway, agent) };
+        let (from, to) = if side == Side::Gateway {
+            (agent, gateway)
+        } else {
+            (gateway, agent)
+        };
         if !self.net.is_open(from, to) {
-            self.held.entry((tunnel, side)).or_default().push_back(message);
+            self.held
+                .entry((tunnel, side))
+                .or_default()
+                .push_back(message);
             return;
         }
         let delay = self.net.delay(from, to, &mut self.rng);
         let arrived = self.arrived.entry((tunnel, side)).or_default();
         *arrived = (*arrived).max(self.now + delay);
-        self.queue.schedule(*arrived, SimEvent::MessageArrives { tunnel, side, message });
+        self.queue.schedule(
+            *arrived,
+            SimEvent::MessageArrives {
+                tunnel,
+                side,
+                message,
+            },
+        );
     }
 
     /// The path is open again: sends the messages held back.
@@ -41,7 +55,13 @@ impl Simulation {
         let ours = |(tunnel, to): &(TunnelId, Side)| {
             tunnel.agent == agent && tunnel.gateway == gateway && *to == side
         };
-        for key in self.held.keys().filter(|key| ours(key)).copied().collect::<Vec<_>>() {
+        for key in self
+            .held
+            .keys()
+            .filter(|key| ours(key))
+            .copied()
+            .collect::<Vec<_>>()
+        {
             for message in self.held.remove(&key).unwrap_or_default() {
                 self.send(key.0, key.1, message);
             }
@@ -70,7 +90,9 @@ impl Simulation {
                 self.run_uplink_commands(id.agent);
                 return;
             }
-            TunnelMessage::Reset if known => return self.close_tunnel_at_agent(id, DisconnectReason::Lost),
+            TunnelMessage::Reset if known => {
+                return self.close_tunnel_at_agent(id, DisconnectReason::Lost);
+            }
             TunnelMessage::Reset => return,
             _ if !known => return self.send(id, Side::Gateway, TunnelMessage::Reset),
             _ => {}
@@ -82,7 +104,11 @@ impl Simulation {
                 agent.uplink.on_verified(id.slot, id.epoch, at);
                 let drains = agent.drains > 0;
                 let snapshot = self.snapshot_of(id.agent);
-                self.send(id, Side::Gateway, TunnelMessage::Snapshot(Box::new(snapshot)));
+                self.send(
+                    id,
+                    Side::Gateway,
+                    TunnelMessage::Snapshot(Box::new(snapshot)),
+                );
                 if drains {
                     self.send(id, Side::Gateway, TunnelMessage::AgentDrains);
                 }
@@ -90,10 +116,17 @@ impl Simulation {
             }
             TunnelMessage::GatewayDrains => {
                 let random = self.rng.next_u64();
-                self.agents[id.agent].uplink.on_gateway_draining(id.slot, id.epoch, at, random);
+                self.agents[id.agent]
+                    .uplink
+                    .on_gateway_draining(id.slot, id.epoch, at, random);
                 self.run_uplink_commands(id.agent);
             }
-            TunnelMessage::Open { session, attempt, resource, revision } => {
+            TunnelMessage::Open {
+                session,
+                attempt,
+                resource,
+                revision,
+            } => {
                 self.on_agent_open(id, session, attempt, resource, revision);
             }
             _ => {}
@@ -146,9 +179,11 @@ impl Simulation {
                     *drains = true;
                 }
             }
-            TunnelMessage::OpenResponse { session, attempt, result } => {
-                self.on_open_response(session, attempt, result)
-            }
+            TunnelMessage::OpenResponse {
+                session,
+                attempt,
+                result,
+            } => self.on_open_response(session, attempt, result),
             _ => {}
         }
     }

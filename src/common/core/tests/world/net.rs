@@ -45,13 +45,19 @@ impl SimNetwork {
     }
 
     pub(crate) fn is_open(&self, from: Node, to: Node) -> bool {
-        self.partitions.get(&(from, to)).is_none_or(|cuts| *cuts == 0)
+        self.partitions
+            .get(&(from, to))
+            .is_none_or(|cuts| *cuts == 0)
     }
 
     /// How long the next message takes.
     pub(crate) fn delay(&self, from: Node, to: Node, rng: &mut SimRng) -> Ms {
         let is_poor = self.lossy.contains(&(from, to));
-        let mut delay = if is_poor { rng.between(150, 400) } else { rng.between(2, 12) };
+        let mut delay = if is_poor {
+            rng.between(150, 400)
+        } else {
+            rng.between(2, 12)
+        };
         let loss = if is_poor { 20 } else { 1 };
         let mut again = RETRANSMIT_DELAY;
         while rng.with_probability_percent(loss) {

@@ -14,7 +14,10 @@ pub(crate) struct EventQueue<E> {
 
 impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        Self { events: BTreeMap::new(), next_sequence: 0 }
+        Self {
+            events: BTreeMap::new(),
+            next_sequence: 0,
+        }
     }
 }
 
@@ -26,7 +29,10 @@ impl<E> EventQueue<E> {
 
     /// The next event before this time.
     pub(crate) fn pop_before(&mut self, before: Ms) -> Option<(Ms, E)> {
-        let next = self.events.first_entry().filter(|next| next.key().0 < before)?;
+        let next = self
+            .events
+            .first_entry()
+            .filter(|next| next.key().0 < before)?;
         Some((next.key().0, next.remove()))
     }
 }

@@ -31,7 +31,12 @@ impl ReplicatedLog {
         }
         self.leader = None;
         let since = *self.leaderless_since.get_or_insert(now);
-        let Some(next) = can_lead.first().filter(|_| now >= since + ELECTION_DURATION) else { return false };
+        let Some(next) = can_lead
+            .first()
+            .filter(|_| now >= since + ELECTION_DURATION)
+        else {
+            return false;
+        };
         self.leader = Some(*next);
         self.leaderless_since = None;
         self.term += 1;
@@ -39,8 +44,17 @@ impl ReplicatedLog {
     }
 
     /// The leader accepts a proposal, and answers.
-    pub(crate) fn append(&mut self, request: u128, at_ms: u64, command: GroupCommand) -> ProposalResult {
-        let proposal = Proposal { request: RequestId(request), at_ms, command };
+    pub(crate) fn append(
+        &mut self,
+        request: u128,
+        at_ms: u64,
+        command: GroupCommand,
+    ) -> ProposalResult {
+        let proposal = Proposal {
+            request: RequestId(request),
+            at_ms,
+            command,
+        };
         let mut state = self.latest_state().as_ref().clone();
         let answer = state.apply(&proposal);
         self.log.push(proposal);
@@ -55,6 +69,9 @@ impl ReplicatedLog {
 
     /// The group's state after `applied` entries.
     pub(crate) fn state_at(&self, applied: usize) -> Arc<GroupState> {
-        applied.checked_sub(1).map(|last| self.states[last].clone()).unwrap_or_default()
+        applied
+            .checked_sub(1)
+            .map(|last| self.states[last].clone())
+            .unwrap_or_default()
     }
 }

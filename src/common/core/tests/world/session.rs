@@ -68,7 +68,10 @@ impl OpenFailure {
     }
 
     pub(crate) fn is_members_fault(self) -> bool {
-        matches!(self, Self::Rejected(OpenResult::Internal) | Self::TunnelLost | Self::TimedOut)
+        matches!(
+            self,
+            Self::Rejected(OpenResult::Internal) | Self::TunnelLost | Self::TimedOut
+        )
     }
 
     pub(crate) fn is_targets_fault(self) -> bool {

@@ -70,7 +70,11 @@ impl RunConfig {
     }
 
     pub(crate) fn with_fault(mut self, at: Ms, duration: Ms, fault: Fault) -> Self {
-        self.scheduled_faults.push(ScheduledFault { at, duration, fault });
+        self.scheduled_faults.push(ScheduledFault {
+            at,
+            duration,
+            fault,
+        });
         self
     }
 }

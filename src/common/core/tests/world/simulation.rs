@@ -78,9 +78,16 @@ impl Simulation {
         let base = Instant::now();
         let mut faults = setup.scheduled_faults.clone();
         let sizes = (setup.agents, setup.gateways, setup.policies.len());
-        faults.extend(faults::random_faults(&mut rng, sizes, setup.fault_window, setup.faults));
+        faults.extend(faults::random_faults(
+            &mut rng,
+            sizes,
+            setup.fault_window,
+            setup.faults,
+        ));
         let uplink = || Uplink::new(SLOTS, setup.gateways, base);
-        let agents: Vec<_> = (0..setup.agents).map(|number| SimAgent::new(number, uplink())).collect();
+        let agents: Vec<_> = (0..setup.agents)
+            .map(|number| SimAgent::new(number, uplink()))
+            .collect();
         let mut world = Self {
             now: 0,
             base,
@@ -92,8 +99,12 @@ impl Simulation {
             raft: ReplicatedLog::default(),
             ids: agents.iter().map(|agent| agent.id).collect(),
             agents,
-            gateways: (0..setup.gateways).map(|number| SimGateway::new(number, 1, base)).collect(),
-            resources: (0..setup.policies.len()).map(|n| format!("r{n}").parse().unwrap()).collect(),
+            gateways: (0..setup.gateways)
+                .map(|number| SimGateway::new(number, 1, base))
+                .collect(),
+            resources: (0..setup.policies.len())
+                .map(|n| format!("r{n}").parse().unwrap())
+                .collect(),
             active_faults: ActiveFaults::default(),
             faults,
             sessions: BTreeMap::new(),
@@ -104,8 +115,11 @@ impl Simulation {
             actions: Vec::new(),
             is_recovered: false,
             trace: VecDeque::new(),
-            trace_len: usize::try_from(crate::env_number("WARREN_WORLD_TRACE_LEN", DEFAULT_TRACE_LEN))
-                .unwrap(),
+            trace_len: usize::try_from(crate::env_number(
+                "WARREN_WORLD_TRACE_LEN",
+                DEFAULT_TRACE_LEN,
+            ))
+            .unwrap(),
             violation: None,
             setup,
         };
@@ -120,31 +134,44 @@ impl Simulation {
         for number in 0..self.agents.len() {
             let name = format!("a{number}");
             let peer_address = format!("10.0.0.{number}:7400");
-            let command =
-                GroupCommand::Join { member: self.ids[number], name, peer_address, version: "1".to_owned() };
+            let command = GroupCommand::Join {
+                member: self.ids[number],
+                name,
+                peer_address,
+                version: "1".to_owned(),
+            };
             self.append(command).unwrap();
         }
         for number in 0..self.resources.len() {
             let settings = vec![self.resource_setting(number, "db:1")];
-            let update = testing::update(&self.raft.latest_state().signed_config, settings).unwrap();
+            let update =
+                testing::update(&self.raft.latest_state().signed_config, settings).unwrap();
             self.append(GroupCommand::Install { update }).unwrap();
         }
         for agent in 0..self.agents.len() {
             self.catch_up(agent);
             self.run_uplink_commands(agent);
-            self.queue.schedule(7 * agent as Ms, SimEvent::AgentPings { agent, boot: 1 });
+            self.queue
+                .schedule(7 * agent as Ms, SimEvent::AgentPings { agent, boot: 1 });
         }
         for gateway in 0..self.gateways.len() {
-            self.queue.schedule(3 + gateway as Ms, SimEvent::GatewayPings { gateway, boot: 1 });
+            self.queue.schedule(
+                3 + gateway as Ms,
+                SimEvent::GatewayPings { gateway, boot: 1 },
+            );
         }
         self.queue.schedule(0, SimEvent::GroupTick);
         self.queue.schedule(1_500, SimEvent::NewSession);
         for (number, planned) in self.faults.iter().enumerate() {
-            self.queue.schedule(planned.at, SimEvent::FaultStarts(number));
-            self.queue.schedule(planned.at + planned.duration, SimEvent::FaultEnds(number));
+            self.queue
+                .schedule(planned.at, SimEvent::FaultStarts(number));
+            self.queue
+                .schedule(planned.at + planned.duration, SimEvent::FaultEnds(number));
         }
         for _ in 0..self.setup.edits {
-            let at = self.rng.between(self.setup.fault_window.0, self.setup.fault_window.1);
+            let at = self
+                .rng
+                .between(self.setup.fault_window.0, self.setup.fault_window.1);
             self.queue.schedule(at, SimEvent::Edit);
         }
     }
@@ -181,11 +208,14 @@ impl Simulation {
     /// Schedules a test's own action at time `at`.
     pub(crate) fn schedule_action(&mut self, at: Ms, action: impl FnOnce(&mut Self) + 'static) {
         self.actions.push(Some(Box::new(action)));
-        self.queue.schedule(at, SimEvent::RunAction(self.actions.len() - 1));
+        self.queue
+            .schedule(at, SimEvent::RunAction(self.actions.len() - 1));
     }
 
     fn result(&self) -> Result<(), String> {
-        self.violation.as_ref().map_or(Ok(()), |violation| Err(self.failure_report(violation)))
+        self.violation
+            .as_ref()
+            .map_or(Ok(()), |violation| Err(self.failure_report(violation)))
     }
 
     /// The current time, for core's code.
@@ -207,21 +237,41 @@ impl Simulation {
         if self.trace.len() == self.trace_len {
             self.trace.pop_front();
         }
-        self.trace.push_back(format!("{:>8.3} {}", self.now as f64 / 1e3, line()));
+        self.trace
+            .push_back(format!("{:>8.3} {}", self.now as f64 / 1e3, line()));
     }
 
     /// A fingerprint of the whole run.
     pub(crate) fn digest(&self) -> String {
-        let sessions = self.sessions.values().map(|session| (&session.tried, session.outcome));
-        format!("{:?} {:?} {:?}", self.trace, sessions.collect::<Vec<_>>(), self.raft.log.len())
+        let sessions = self
+            .sessions
+            .values()
+            .map(|session| (&session.tried, session.outcome));
+        format!(
+            "{:?} {:?} {:?}",
+            self.trace,
+            sessions.collect::<Vec<_>>(),
+            self.raft.log.len()
+        )
     }
 
     fn failure_report(&self, violation: &str) -> String {
         let mut failure_report = format!("at {} ms: {violation}\nthe last events:\n", self.now);
-        self.trace.iter().for_each(|line| _ = writeln!(failure_report, "  {line}"));
+        self.trace
+            .iter()
+            .for_each(|line| _ = writeln!(failure_report, "  {line}"));
         let _ = writeln!(failure_report, "faults:");
-        for ScheduledFault { at, duration, fault } in &self.faults {
-            let _ = writeln!(failure_report, "  {at:>6} to {:>6}: {fault:?}", at + duration);
+        for ScheduledFault {
+            at,
+            duration,
+            fault,
+        } in &self.faults
+        {
+            let _ = writeln!(
+                failure_report,
+                "  {at:>6} to {:>6}: {fault:?}",
+                at + duration
+            );
         }
         failure_report
     }
@@ -229,6 +279,12 @@ impl Simulation {
     pub(crate) fn resource_setting(&self, resource: usize, target: &str) -> Setting {
         let policy = self.setup.policies[resource];
         let target = target.parse().unwrap();
-        testing::resource(self.resources[resource].clone(), Resource { policy, ..Resource::new(target) })
+        testing::resource(
+            self.resources[resource].clone(),
+            Resource {
+                policy,
+                ..Resource::new(target)
+            },
+        )
     }
 }

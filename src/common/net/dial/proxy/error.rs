@@ -64,14 +64,14 @@ impl ProxyFailure {
             Self::Unreachable => "proxy_unreachable",
             Self::Tls(_) => "proxy_tls_failed",
             Self::PasswordFile { .. } => "proxy_password_file",
-            Self::BadCredentials { .. } | Self::NoCredentials { .. } | Self::UnsupportedAuthScheme { .. } => {
-                "proxy_auth_failed"
-            }
+            Self::BadCredentials { .. }
+            | Self::NoCredentials { .. }
+            | Self::UnsupportedAuthScheme { .. } => "proxy_auth_failed",
             Self::Forbidden { .. } => "proxy_forbidden",
             Self::UpstreamUnreachable { .. } => "proxy_connect_failed",
-            Self::UnexpectedResponse { .. } | Self::NotAProxy { .. } | Self::HeadTooLarge { .. } => {
-                "proxy_invalid_response"
-            }
+            Self::UnexpectedResponse { .. }
+            | Self::NotAProxy { .. }
+            | Self::HeadTooLarge { .. } => "proxy_invalid_response",
             Self::Closed | Self::Broken => "proxy_closed",
             Self::Timeout { .. } => "proxy_timeout",
             Self::InvalidHost { .. } => "invalid_url",
@@ -101,21 +101,36 @@ pub(super) struct AttemptError {
 
 impl AttemptError {
     pub(super) fn with_proxy(self, proxy: &Proxy) -> ProxyError {
-        ProxyError { proxy: proxy.to_string(), failure: self.failure, source: self.source }
+        ProxyError {
+            proxy: proxy.to_string(),
+            failure: self.failure,
+            source: self.source,
+        }
     }
 
     pub(super) fn unreachable(source: DialError) -> Self {
-        Self { failure: ProxyFailure::Unreachable, source: Some(source.into()) }
+        Self {
+            failure: ProxyFailure::Unreachable,
+            source: Some(source.into()),
+        }
     }
 
     pub(super) fn password_file(path: &std::path::Path, source: io::Error) -> Self {
-        Self { failure: ProxyFailure::PasswordFile { path: path.to_owned() }, source: Some(source.into()) }
+        Self {
+            failure: ProxyFailure::PasswordFile {
+                path: path.to_owned(),
+            },
+            source: Some(source.into()),
+        }
     }
 }
 
 impl From<ProxyFailure> for AttemptError {
     fn from(failure: ProxyFailure) -> Self {
-        Self { failure, source: None }
+        Self {
+            failure,
+            source: None,
+        }
     }
 }
 
@@ -123,7 +138,10 @@ impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => ProxyFailure::Closed.into(),
-            _ => Self { failure: ProxyFailure::Broken, source: Some(error.into()) },
+            _ => Self {
+                failure: ProxyFailure::Broken,
+                source: Some(error.into()),
+            },
         }
     }
 }

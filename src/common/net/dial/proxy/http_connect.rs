@@ -49,7 +49,10 @@ async fn read_head(socket: &mut Transport) -> Result<Vec<u8>, AttemptError> {
             return Err(ProxyFailure::HeadTooLarge { max: MAX_HEAD_SIZE }.into());
         }
         let byte = socket.read_u8().await?;
-        if HEAD_PREFIX.get(head.len()).is_some_and(|expected| *expected != byte) {
+        if HEAD_PREFIX
+            .get(head.len())
+            .is_some_and(|expected| *expected != byte)
+        {
             return Err(NOT_HTTP.into());
         }
         head.push(byte);
@@ -57,7 +60,11 @@ async fn read_head(socket: &mut Transport) -> Result<Vec<u8>, AttemptError> {
     Ok(head)
 }
 
-fn check_response(head: &[u8], destination: String, has_credentials: bool) -> Result<(), ProxyFailure> {
+fn check_response(
+    head: &[u8],
+    destination: String,
+    has_credentials: bool,
+) -> Result<(), ProxyFailure> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
     let parsed = response.parse(head);
@@ -67,11 +74,25 @@ fn check_response(head: &[u8], destination: String, has_credentials: bool) -> Re
     let detail = format_status(status, response.reason.unwrap_or_default());
     match status {
         200..=299 => Ok(()),
-        407 => Err(classify_auth_failure(response.headers, has_credentials, "407")),
+        407 => Err(classify_auth_failure(
+            response.headers,
+            has_credentials,
+            "407",
+        )),
         // Tinyproxy's status for a wrong password.
-        401 => Err(classify_auth_failure(response.headers, has_credentials, "401")),
-        403 => Err(ProxyFailure::Forbidden { destination, detail }),
-        500 | 502..=504 => Err(ProxyFailure::UpstreamUnreachable { destination, detail }),
+        401 => Err(classify_auth_failure(
+            response.headers,
+            has_credentials,
+            "401",
+        )),
+        403 => Err(ProxyFailure::Forbidden {
+            destination,
+            detail,
+        }),
+        500 | 502..=504 => Err(ProxyFailure::UpstreamUnreachable {
+            destination,
+            detail,
+        }),
         _ => Err(ProxyFailure::UnexpectedResponse { detail }),
     }
 }
@@ -81,13 +102,29 @@ fn classify_auth_failure(
     has_credentials: bool,
     status: &str,
 ) -> ProxyFailure {
-    let challenges = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("proxy-authenticate"));
+    let challenges = headers
+        .iter()
+        .filter(|header| header.name.eq_ignore_ascii_case("proxy-authenticate"));
     // The realm shows who is asking. cntlm sends a Basic challenge when its own password is wrong.
-    let realm = challenges.clone().find_map(|header| parse_realm(header.value));
-    let detail = realm.map_or_else(|| status.to_owned(), |realm| format!("{status}, realm \"{realm}\""));
-    let schemes: Vec<&str> = challenges.flat_map(|header| parse_auth_schemes(header.value)).collect();
-    if !schemes.is_empty() && !schemes.iter().any(|auth_scheme| auth_scheme.eq_ignore_ascii_case("basic")) {
-        return ProxyFailure::UnsupportedAuthScheme { offered: schemes.join(", "), detail };
+    let realm = challenges
+        .clone()
+        .find_map(|header| parse_realm(header.value));
+    let detail = realm.map_or_else(
+        || status.to_owned(),
+        |realm| format!("{status}, realm \"{realm}\""),
+    );
+    let schemes: Vec<&str> = challenges
+        .flat_map(|header| parse_auth_schemes(header.value))
+        .collect();
+    if !schemes.is_empty()
+        && !schemes
+            .iter()
+            .any(|auth_scheme| auth_scheme.eq_ignore_ascii_case("basic"))
+    {
+        return ProxyFailure::UnsupportedAuthScheme {
+            offered: schemes.join(", "),
+            detail,
+        };
     }
     match has_credentials {
         true => ProxyFailure::BadCredentials { detail },
@@ -106,9 +143,12 @@ fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
         *byte == b',' && !is_quoted
     });
     elements.filter_map(|element| {
-        let mut words = element.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let mut words = element
+            .split(u8::is_ascii_whitespace)
+            .filter(|word| !word.is_empty());
         let word = words.next()?;
-        let is_parameter = word.contains(&b'=') || words.next().is_some_and(|next| next.starts_with(b"="));
+        let is_parameter =
+            word.contains(&b'=') || words.next().is_some_and(|next| next.starts_with(b"="));
         let is_scheme = !is_parameter && word.len() <= 32 && word.iter().all(u8::is_ascii_graphic);
         std::str::from_utf8(word).ok().filter(|_| is_scheme)
     })
@@ -116,15 +156,27 @@ fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
 
 /// Returns the printable part of the quoted realm of a challenge (RFC 9110, section 11.5).
 fn parse_realm(value: &[u8]) -> Option<String> {
-    Some(printable(std::str::from_utf8(value).ok()?.split_once("realm=\"")?.1.split('"').next()?))
+    Some(printable(
+        std::str::from_utf8(value)
+            .ok()?
+            .split_once("realm=\"")?
+            .1
+            .split('"')
+            .next()?,
+    ))
 }
 
 /// Formats the status code and the printable part of the reason phrase.
 fn format_status(status: u16, reason: &str) -> String {
-    format!("{status} {}", printable(reason)).trim_end().to_owned()
+    format!("{status} {}", printable(reason))
+        .trim_end()
+        .to_owned()
 }
 
 fn printable(text: &str) -> String {
     const MAX_LEN: usize = 60;
-    text.chars().filter(|c| *c == ' ' || c.is_ascii_graphic()).take(MAX_LEN).collect()
+    text.chars()
+        .filter(|c| *c == ' ' || c.is_ascii_graphic())
+        .take(MAX_LEN)
+        .collect()
 }

@@ -28,15 +28,18 @@ pub(super) async fn handshake(
     // Some proxies reject a password by closing the connection, or with the wrong version byte. The library's
     // error does not say in which step that happened, and retrying a wrong password could lock the account.
     let mut is_authenticating = false;
-    let socket =
-        InspectWriter::new(socket, |sent: &[u8]| is_authenticating = sent.first() == Some(&AUTH_VERSION));
+    let socket = InspectWriter::new(socket, |sent: &[u8]| {
+        is_authenticating = sent.first() == Some(&AUTH_VERSION)
+    });
     let connected = match credentials {
         Some(ProxyCredentials { user, password }) => {
             Socks5Stream::connect_with_password_and_socket(socket, (host, port), user, password)
                 .await
                 .map(drop)
         }
-        None => Socks5Stream::connect_with_socket(socket, (host, port)).await.map(drop),
+        None => Socks5Stream::connect_with_socket(socket, (host, port))
+            .await
+            .map(drop),
     };
     let Err(error) = connected else { return Ok(()) };
     let destination = || format_authority(host, port);
@@ -44,21 +47,31 @@ pub(super) async fn handshake(
         destination: destination(),
         detail: detail.into(),
     };
-    let rejected = |detail: &str| ProxyFailure::UnexpectedResponse { detail: format!("SOCKS5 {detail}") };
+    let rejected = |detail: &str| ProxyFailure::UnexpectedResponse {
+        detail: format!("SOCKS5 {detail}"),
+    };
     let failure = match error {
         Error::Io(error) if is_authenticating && error.kind() == ErrorKind::UnexpectedEof => {
-            ProxyFailure::BadCredentials { detail: "SOCKS5 connection closed during authentication".into() }
+            ProxyFailure::BadCredentials {
+                detail: "SOCKS5 connection closed during authentication".into(),
+            }
         }
         Error::Io(error) => return Err(error.into()),
-        _ if is_authenticating => ProxyFailure::BadCredentials { detail: "SOCKS5".into() },
-        Error::NoAcceptableAuthMethods if credentials.is_some() => {
-            ProxyFailure::BadCredentials { detail: "SOCKS5".into() }
-        }
+        _ if is_authenticating => ProxyFailure::BadCredentials {
+            detail: "SOCKS5".into(),
+        },
+        Error::NoAcceptableAuthMethods if credentials.is_some() => ProxyFailure::BadCredentials {
+            detail: "SOCKS5".into(),
+        },
         Error::NoAcceptableAuthMethods | Error::AuthorizationRequired => {
-            ProxyFailure::NoCredentials { detail: "SOCKS5".into() }
+            ProxyFailure::NoCredentials {
+                detail: "SOCKS5".into(),
+            }
         }
         Error::InvalidTargetAddress(_) if !is_valid_field_length(host) => {
-            ProxyFailure::InvalidHost { destination: destination() }
+            ProxyFailure::InvalidHost {
+                destination: destination(),
+            }
         }
         Error::ConnectionNotAllowedByRuleset => ProxyFailure::Forbidden {
             destination: destination(),

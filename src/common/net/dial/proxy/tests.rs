@@ -29,7 +29,9 @@ where
 async fn spawn_http_proxy(chunks: &'static [&'static [u8]]) -> (String, JoinHandle<String>) {
     let (request_tx, request) = tokio::sync::oneshot::channel();
     let (address, _) = spawn_scripted_proxy(async move |mut socket: TcpStream| {
-        request_tx.send(read_request_head(&mut socket).await).unwrap();
+        request_tx
+            .send(read_request_head(&mut socket).await)
+            .unwrap();
         for chunk in chunks {
             socket.write_all(chunk).await.unwrap();
             // Send each chunk in its own segment.
@@ -63,12 +65,21 @@ async fn failure(url: &str) -> ProxyFailure {
 
 #[tokio::test]
 async fn connect_request_has_host_and_credentials() {
-    let (address, request) = spawn_http_proxy(&[b"HTTP/1.1 200 Connection established\r\n\r\n"]).await;
-    connect(&format!("http://us%40er:p%3Aw@{address}"), "gw.example").await.unwrap();
+    let (address, request) =
+        spawn_http_proxy(&[b"HTTP/1.1 200 Connection established\r\n\r\n"]).await;
+    connect(&format!("http://us%40er:p%3Aw@{address}"), "gw.example")
+        .await
+        .unwrap();
     let request = request.await.unwrap();
-    assert!(request.starts_with("CONNECT gw.example:443 HTTP/1.1\r\nHost: gw.example:443\r\n"), "{request}");
+    assert!(
+        request.starts_with("CONNECT gw.example:443 HTTP/1.1\r\nHost: gw.example:443\r\n"),
+        "{request}"
+    );
     // us@er:p:w
-    assert!(request.contains("Proxy-Authorization: Basic dXNAZXI6cDp3\r\n"), "{request}");
+    assert!(
+        request.contains("Proxy-Authorization: Basic dXNAZXI6cDp3\r\n"),
+        "{request}"
+    );
 
     let (address, request) = spawn_http_proxy(&[b"HTTP/1.0 200 OK\r\n\r\n"]).await;
     connect(&address, "fd00::1").await.unwrap();
@@ -84,7 +95,13 @@ async fn bytes_after_connect_response_stay_in_socket() {
     let responses: [&'static [&'static [u8]]; 4] = [
         &[b"HTTP/1.0 200 OK\nVia: x\n\nearly bytes"],
         &[b"HTTP/1.1 200 OK\r\nVia: x\r\n\r\nearly bytes"],
-        &[b"HT", b"TP/1.1 200 OK\r", b"\nContent-Length: 5\r\n\r", b"\nearly", b" bytes"],
+        &[
+            b"HT",
+            b"TP/1.1 200 OK\r",
+            b"\nContent-Length: 5\r\n\r",
+            b"\nearly",
+            b" bytes",
+        ],
         &[b"HTTP/1.1 200 OK\r\n\r\n", b"early bytes"],
     ];
     for chunks in responses {
@@ -153,12 +170,23 @@ async fn http_proxy_failures_have_specific_messages() {
     ];
     for (response, label, message) in cases {
         let (address, _) = spawn_http_proxy(response).await;
-        let error = connect(&format!("http://user:secret@{address}"), "gw.example").await.unwrap_err();
-        assert_eq!(error.to_string(), format!("proxy http://{address} {message}"));
+        let error = connect(&format!("http://user:secret@{address}"), "gw.example")
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!("proxy http://{address} {message}")
+        );
         assert_eq!(DialError::from(error).as_str(), label);
     }
-    let (address, _) = spawn_http_proxy(&[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n"]).await;
-    assert_eq!(failure(&address).await, ProxyFailure::NoCredentials { detail: "407".into() });
+    let (address, _) =
+        spawn_http_proxy(&[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n"]).await;
+    assert_eq!(
+        failure(&address).await,
+        ProxyFailure::NoCredentials {
+            detail: "407".into()
+        }
+    );
 }
 
 #[tokio::test]
@@ -171,7 +199,12 @@ async fn oversized_response_head_is_rejected() {
         }
     })
     .await;
-    assert_eq!(failure(&address).await, ProxyFailure::HeadTooLarge { max: http_connect::MAX_HEAD_SIZE });
+    assert_eq!(
+        failure(&address).await,
+        ProxyFailure::HeadTooLarge {
+            max: http_connect::MAX_HEAD_SIZE
+        }
+    );
 }
 
 #[tokio::test]
@@ -186,7 +219,12 @@ async fn unresponsive_proxy_times_out() {
         })
         .await;
         let failure = failure(&format!("{scheme}://{address}")).await;
-        assert_eq!(failure, ProxyFailure::Timeout { after: HANDSHAKE_TIMEOUT });
+        assert_eq!(
+            failure,
+            ProxyFailure::Timeout {
+                after: HANDSHAKE_TIMEOUT
+            }
+        );
         tokio::time::resume();
     }
 }
@@ -197,10 +235,18 @@ async fn unreachable_proxy_error_names_proxy_and_cause() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = closed.local_addr().unwrap();
-    let error = connect(&format!("socks5://user:secret@{address}"), "gw.example").await.unwrap_err();
-    assert_eq!(error.to_string(), format!("proxy socks5://{address} is unreachable"));
+    let error = connect(&format!("socks5://user:secret@{address}"), "gw.example")
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        format!("proxy socks5://{address} is unreachable")
+    );
     let cause = std::error::Error::source(&error).unwrap();
-    assert_eq!(cause.to_string(), format!("{address} refused the connection"));
+    assert_eq!(
+        cause.to_string(),
+        format!("{address} refused the connection")
+    );
     assert!(!format!("{error:?}").contains("secret"));
 }
 
@@ -244,8 +290,13 @@ async fn socks_handshake_supports_auth_and_all_address_types() {
         b"\x05\0\0\x01\x7f\0\0\x01\x12\x34early",
     ])
     .await;
-    let plain =
-        spawn_socks_proxy(&[GREETING, &[5, 0], CONNECT_BY_NAME, b"\x05\0\0\x03\x03a.b\x12\x34early"]).await;
+    let plain = spawn_socks_proxy(&[
+        GREETING,
+        &[5, 0],
+        CONNECT_BY_NAME,
+        b"\x05\0\0\x03\x03a.b\x12\x34early",
+    ])
+    .await;
     let waived = spawn_socks_proxy(&[
         GREETING_WITH_AUTH,
         &[5, 0],
@@ -253,18 +304,31 @@ async fn socks_handshake_supports_auth_and_all_address_types() {
         b"\x05\0\0\x04................\x12\x34early",
     ])
     .await;
-    for url in [format!("user:secret@{login}"), plain, format!("user:secret@{waived}")] {
-        let mut socket = connect(&format!("socks5://{url}"), "gw.example").await.unwrap();
+    for url in [
+        format!("user:secret@{login}"),
+        plain,
+        format!("user:secret@{waived}"),
+    ] {
+        let mut socket = connect(&format!("socks5://{url}"), "gw.example")
+            .await
+            .unwrap();
         let mut rest = String::new();
         socket.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "early");
     }
     for (host, request) in [
         ("10.1.2.3", &b"\x05\x01\x00\x01\x0a\x01\x02\x03\x01\xbb"[..]),
-        ("::1", b"\x05\x01\x00\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\x01\xbb"),
+        (
+            "::1",
+            b"\x05\x01\x00\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\x01\xbb",
+        ),
     ] {
-        let messages: &'static [&'static [u8]] =
-            Box::leak(Box::new([GREETING, &[5, 0], request, b"\x05\0\0\x01\0\0\0\0\0\0"]));
+        let messages: &'static [&'static [u8]] = Box::leak(Box::new([
+            GREETING,
+            &[5, 0],
+            request,
+            b"\x05\0\0\x01\0\0\0\0\0\0",
+        ]));
         let address = spawn_socks_proxy(messages).await;
         connect(&format!("socks5://{address}"), host).await.unwrap();
     }
@@ -273,13 +337,22 @@ async fn socks_handshake_supports_auth_and_all_address_types() {
 #[tokio::test]
 async fn socks_failures_have_specific_messages() {
     let cases: [(&'static [&'static [u8]], &str); 11] = [
-        (&[GREETING_WITH_AUTH, &[5, 2], AUTH_REQUEST, &[5, 1]], "rejected the username or password (SOCKS5)"),
-        (&[GREETING_WITH_AUTH, &[5, 2], AUTH_REQUEST, &[1, 1]], "rejected the username or password (SOCKS5)"),
+        (
+            &[GREETING_WITH_AUTH, &[5, 2], AUTH_REQUEST, &[5, 1]],
+            "rejected the username or password (SOCKS5)",
+        ),
+        (
+            &[GREETING_WITH_AUTH, &[5, 2], AUTH_REQUEST, &[1, 1]],
+            "rejected the username or password (SOCKS5)",
+        ),
         (
             &[GREETING_WITH_AUTH, &[5, 2], AUTH_REQUEST],
             "rejected the username or password (SOCKS5 connection closed during authentication)",
         ),
-        (&[GREETING_WITH_AUTH, &[5, 0xFF]], "rejected the username or password (SOCKS5)"),
+        (
+            &[GREETING_WITH_AUTH, &[5, 0xFF]],
+            "rejected the username or password (SOCKS5)",
+        ),
         (
             &[GREETING_WITH_AUTH, &[5, 0], CONNECT_BY_NAME, &[5, 2, 0, 1]],
             "denied the connection to gw.example:443 (not allowed by ruleset)",
@@ -308,18 +381,28 @@ async fn socks_failures_have_specific_messages() {
     ];
     for (messages, message) in cases {
         let address = spawn_socks_proxy(messages).await;
-        let error = connect(&format!("socks5://user:secret@{address}"), "gw.example").await.unwrap_err();
-        assert_eq!(error.to_string(), format!("proxy socks5://{address} {message}"));
+        let error = connect(&format!("socks5://user:secret@{address}"), "gw.example")
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!("proxy socks5://{address} {message}")
+        );
     }
     let address = spawn_socks_proxy(&[GREETING, &[5, 0xFF]]).await;
     assert_eq!(
         failure(&format!("socks5://{address}")).await,
-        ProxyFailure::NoCredentials { detail: "SOCKS5".into() }
+        ProxyFailure::NoCredentials {
+            detail: "SOCKS5".into()
+        }
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("socks5://{}", listener.local_addr().unwrap());
     let error = connect(&url, &"x".repeat(256)).await.unwrap_err();
-    assert!(matches!(error.failure, ProxyFailure::InvalidHost { .. }), "{error}");
+    assert!(
+        matches!(error.failure, ProxyFailure::InvalidHost { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -329,11 +412,17 @@ async fn bypassed_host_is_dialed_directly() {
     let proxy: Proxy = "http://127.0.0.1:1".parse().unwrap();
     let via = |pattern: &str| ViaProxy::new(proxy.clone(), vec![pattern.parse().unwrap()]);
     for pattern in ["127.0.0.0/8", "127.0.0.1", "*", &address.to_string()] {
-        let socket = via(pattern).connect("127.0.0.1", address.port()).await.unwrap();
+        let socket = via(pattern)
+            .connect("127.0.0.1", address.port())
+            .await
+            .unwrap();
         assert_eq!(socket.socket().peer_addr().unwrap(), address, "{pattern}");
     }
     for pattern in ["127.0.0.1:1", "10.0.0.0/8", "gw.example"] {
-        let error = via(pattern).connect("127.0.0.1", address.port()).await.unwrap_err();
+        let error = via(pattern)
+            .connect("127.0.0.1", address.port())
+            .await
+            .unwrap_err();
         assert!(matches!(error, DialError::Proxy(_)), "{pattern}: {error:?}");
     }
 }
@@ -352,8 +441,15 @@ async fn password_file_is_reread_for_each_connection() {
     }
     std::fs::remove_file(&file).unwrap();
     let proxy = Proxy::parse("http://u@127.0.0.1:1", Some(file.clone())).unwrap();
-    let error = proxy.connect("gw.example", 443).await.unwrap_err().with_proxy(&proxy);
-    assert!(error.failure.needs_operator() && error.to_string().contains("/password"), "{error}");
+    let error = proxy
+        .connect("gw.example", 443)
+        .await
+        .unwrap_err()
+        .with_proxy(&proxy);
+    assert!(
+        error.failure.needs_operator() && error.to_string().contains("/password"),
+        "{error}"
+    );
     std::fs::write(&file, "x".repeat(2000)).unwrap();
     let error = proxy.connect("gw.example", 443).await.unwrap_err();
     assert!(matches!(error.failure, ProxyFailure::PasswordFile { .. }));
@@ -363,18 +459,33 @@ async fn password_file_is_reread_for_each_connection() {
 fn proxy_urls_parse_and_display_without_password() {
     let format = |url: &str| {
         let proxy: Proxy = url.parse().unwrap();
-        assert!(!format!("{proxy:?}{proxy}{}", proxy.url_without_password()).contains("secret"), "{proxy:?}");
+        assert!(
+            !format!("{proxy:?}{proxy}{}", proxy.url_without_password()).contains("secret"),
+            "{proxy:?}"
+        );
         (proxy.to_string(), proxy.url_without_password())
     };
     let is = |plain: &str, user: &str| (plain.to_owned(), user.to_owned());
-    assert_eq!(format("http://10.0.0.5:3128"), is("http://10.0.0.5:3128", "http://10.0.0.5:3128"));
-    assert_eq!(format("proxy.corp:3128/"), is("http://proxy.corp:3128", "http://proxy.corp:3128"));
-    assert_eq!(format("HTTP://Proxy.Corp"), is("http://proxy.corp:80", "http://proxy.corp:80"));
+    assert_eq!(
+        format("http://10.0.0.5:3128"),
+        is("http://10.0.0.5:3128", "http://10.0.0.5:3128")
+    );
+    assert_eq!(
+        format("proxy.corp:3128/"),
+        is("http://proxy.corp:3128", "http://proxy.corp:3128")
+    );
+    assert_eq!(
+        format("HTTP://Proxy.Corp"),
+        is("http://proxy.corp:80", "http://proxy.corp:80")
+    );
     assert_eq!(
         format("http://us%40er:secret@[fd00::1]:3128"),
         is("http://[fd00::1]:3128", "http://us%40er@[fd00::1]:3128")
     );
-    assert_eq!(format("socks5h://u:se@cret/secret@h"), is("socks5://h:1080", "socks5://u@h:1080"));
+    assert_eq!(
+        format("socks5h://u:se@cret/secret@h"),
+        is("socks5://h:1080", "socks5://u@h:1080")
+    );
     for (url, error) in [
         ("http://wpad.corp/wpad.dat", ProxyUrlError::Pac),
         ("file:///etc/Proxy.PAC", ProxyUrlError::Pac),
@@ -391,7 +502,10 @@ fn proxy_urls_parse_and_display_without_password() {
         assert_eq!(url.parse::<Proxy>(), Err(error), "{url}");
     }
     let file = || Some(PathBuf::from("/x"));
-    assert_eq!(Proxy::parse("http://u:p@h", file()), Err(ProxyUrlError::ConflictingPasswords));
+    assert_eq!(
+        Proxy::parse("http://u:p@h", file()),
+        Err(ProxyUrlError::ConflictingPasswords)
+    );
     assert_eq!(Proxy::parse("http://h", file()), Err(ProxyUrlError::NoUser));
     assert!(Proxy::parse("socks5://u@h", file()).is_ok());
 }

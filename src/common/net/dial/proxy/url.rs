@@ -27,7 +27,9 @@ pub enum ProxyUrlError {
     Encoding,
     #[error("the proxy username must not be empty or contain a colon")]
     User,
-    #[error("SOCKS5 authentication requires both a username and a password, each 1 to 255 bytes long")]
+    #[error(
+        "SOCKS5 authentication requires both a username and a password, each 1 to 255 bytes long"
+    )]
     Socks,
     #[error("the proxy password is set both in the URL and in a password file; use only one")]
     ConflictingPasswords,
@@ -62,11 +64,18 @@ impl Proxy {
             .ok_or(ProxyUrlError::Malformed)?;
         let (user, password) =
             match userinfo.map(|userinfo| userinfo.split_once(':').unwrap_or((userinfo, ""))) {
-                Some((user, password)) => (Some(percent_decode(user)?), Some(percent_decode(password)?)),
+                Some((user, password)) => {
+                    (Some(percent_decode(user)?), Some(percent_decode(password)?))
+                }
                 None => (None, None),
             };
-        let password = password.filter(|password| !password.is_empty()).map(PasswordSource::Inline);
-        if user.as_ref().is_some_and(|user| user.is_empty() || user.contains(':')) {
+        let password = password
+            .filter(|password| !password.is_empty())
+            .map(PasswordSource::Inline);
+        if user
+            .as_ref()
+            .is_some_and(|user| user.is_empty() || user.contains(':'))
+        {
             return Err(ProxyUrlError::User);
         }
         let password = match (password, password_file) {
@@ -74,7 +83,13 @@ impl Proxy {
             (None, Some(_)) if user.is_none() => return Err(ProxyUrlError::NoUser),
             (given, file) => given.or(file.map(PasswordSource::File)),
         };
-        let proxy = Self { protocol, address, user, password, cas: Vec::new() };
+        let proxy = Self {
+            protocol,
+            address,
+            user,
+            password,
+            cas: Vec::new(),
+        };
         if protocol == ProxyProtocol::Socks5 && !proxy.has_valid_socks_credentials() {
             return Err(ProxyUrlError::Socks);
         }
@@ -112,7 +127,11 @@ pub(super) fn percent_encode(text: &str) -> String {
 
 /// Whether a URL, given without its scheme, has the path of a PAC file.
 fn is_pac_url(rest: &str) -> bool {
-    let path = rest.rsplit('@').next().and_then(|rest| rest.split_once('/')).map(|(_, path)| path);
+    let path = rest
+        .rsplit('@')
+        .next()
+        .and_then(|rest| rest.split_once('/'))
+        .map(|(_, path)| path);
     let path = path.unwrap_or_default().to_ascii_lowercase();
     path.contains(".pac") || path.contains("wpad.dat")
 }
@@ -123,6 +142,8 @@ fn parse_address(authority: &str, port: u16) -> Option<Target> {
 }
 
 fn percent_decode(text: &str) -> Result<String, ProxyUrlError> {
-    let decoded = percent_decode_str(text).decode_utf8().map_err(|_| ProxyUrlError::Encoding)?;
+    let decoded = percent_decode_str(text)
+        .decode_utf8()
+        .map_err(|_| ProxyUrlError::Encoding)?;
     Ok(decoded.into_owned())
 }

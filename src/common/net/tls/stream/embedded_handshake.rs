@@ -25,14 +25,21 @@ enum SideConfig {
 impl EmbeddedHandshake {
     /// Starts a client handshake.
     pub fn client(config: Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Self> {
-        let connection = ClientConnection::new(config.clone(), name.clone()).map_err(to_io_error)?;
-        Ok(Self { connection: Box::new(connection.into()), config: SideConfig::Client(config, name) })
+        let connection =
+            ClientConnection::new(config.clone(), name.clone()).map_err(to_io_error)?;
+        Ok(Self {
+            connection: Box::new(connection.into()),
+            config: SideConfig::Client(config, name),
+        })
     }
 
     /// Starts a server handshake.
     pub fn server(config: Arc<ServerConfig>) -> io::Result<Self> {
         let connection = ServerConnection::new(config.clone()).map_err(to_io_error)?;
-        Ok(Self { connection: Box::new(connection.into()), config: SideConfig::Server(config) })
+        Ok(Self {
+            connection: Box::new(connection.into()),
+            config: SideConfig::Server(config),
+        })
     }
 
     /// Processes bytes from the peer, and returns whether the handshake is complete. A client starts with an
@@ -65,7 +72,8 @@ impl EmbeddedHandshake {
         let socket = ReadAhead::new(socket);
         match (self.config, *self.connection) {
             (SideConfig::Client(config, name), Connection::Client(established)) => {
-                let ready = TlsConnector::from(config).connect_with(name, socket, |new| *new = established);
+                let ready =
+                    TlsConnector::from(config).connect_with(name, socket, |new| *new = established);
                 ready.await.map(TlsStream::new)
             }
             (SideConfig::Server(config), Connection::Server(established)) => {

@@ -26,7 +26,10 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     pub(super) fn new(transport: impl Into<Transport>) -> Self {
-        Self { transport: transport.into(), unread: BytesMut::new() }
+        Self {
+            transport: transport.into(),
+            unread: BytesMut::new(),
+        }
     }
 
     pub(super) fn socket(&self) -> &TcpStream {
@@ -56,7 +59,11 @@ impl AsyncRead for ReadAhead {
 }
 
 impl AsyncWrite for ReadAhead {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.transport).poll_write(cx, bytes)
     }
 

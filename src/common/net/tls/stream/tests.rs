@@ -18,13 +18,20 @@ fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     let root = ca.self_signed(&ca_key).unwrap();
     let issuer = Issuer::new(ca, ca_key);
     let key = KeyPair::generate().unwrap();
-    let leaf = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
+    let leaf = CertificateParams::new(["localhost".to_owned()])
+        .unwrap()
+        .signed_by(&key, &issuer)
+        .unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(root.der().clone()).unwrap();
     let server = ServerConfig::builder().with_no_client_auth();
-    let server = server.with_single_cert(vec![leaf.der().clone()], key).unwrap();
-    let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let server = server
+        .with_single_cert(vec![leaf.der().clone()], key)
+        .unwrap();
+    let client = ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     (Arc::new(server), Arc::new(client))
 }
 
@@ -43,9 +50,13 @@ async fn connect_pair(
 }
 
 /// Returns the error that `end` reports and the bytes that it sends when its peer does not speak TLS.
-async fn response_to_non_tls_input(end: impl AsyncFnOnce(TcpStream) -> io::Error) -> (io::Error, Vec<u8>) {
+async fn response_to_non_tls_input(
+    end: impl AsyncFnOnce(TcpStream) -> io::Error,
+) -> (io::Error, Vec<u8>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut peer = TcpStream::connect(listener.local_addr().unwrap())
+        .await
+        .unwrap();
     peer.write_all(b"SSH-2.0-OpenSSH\r\n").await.unwrap();
     let error = end(listener.accept().await.unwrap().0).await;
     let mut response = Vec::new();
@@ -59,14 +70,25 @@ async fn non_tls_peer_gets_exactly_one_alert() {
     let (server, client) = configs();
     let accept = async |socket: TcpStream| TlsStream::accept(server, socket).await.unwrap_err();
     let (error, response) = response_to_non_tls_input(accept).await;
-    assert_eq!((error.kind(), &*response), (io::ErrorKind::InvalidData, &ALERT[..]));
+    assert_eq!(
+        (error.kind(), &*response),
+        (io::ErrorKind::InvalidData, &ALERT[..])
+    );
     let connect = async |socket: TcpStream| {
-        TlsStream::connect(client, "localhost".try_into().unwrap(), socket).await.unwrap_err()
+        TlsStream::connect(client, "localhost".try_into().unwrap(), socket)
+            .await
+            .unwrap_err()
     };
     let (error, response) = response_to_non_tls_input(connect).await;
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    assert!(response.ends_with(&ALERT), "its hello, and one alert: {response:?}");
-    assert!(!response[..response.len() - ALERT.len()].ends_with(&ALERT), "one alert: {response:?}");
+    assert!(
+        response.ends_with(&ALERT),
+        "its hello, and one alert: {response:?}"
+    );
+    assert!(
+        !response[..response.len() - ALERT.len()].ends_with(&ALERT),
+        "one alert: {response:?}"
+    );
 }
 
 fn pattern(len: usize) -> Vec<u8> {
@@ -89,7 +111,10 @@ async fn echoes_writes_of_all_sizes_and_closes() {
     let (mut read, mut write) = tokio::io::split(&mut client);
     let send = async {
         let mut rest = &sent[..];
-        for size in [1, 2, 4095, 4096, 16_384, 16_385, 300_000].into_iter().cycle() {
+        for size in [1, 2, 4095, 4096, 16_384, 16_385, 300_000]
+            .into_iter()
+            .cycle()
+        {
             let (head, tail) = rest.split_at(size.min(rest.len()));
             write.write_all(head).await.unwrap();
             write.flush().await.unwrap();
@@ -113,10 +138,17 @@ async fn vectored_write_takes_all_slices() {
     let (server, client) = connect_pair(server, client).await;
     let mut server = server.unwrap();
     let mut client = client.unwrap();
-    let parts = [pattern(24), pattern(65_536), pattern(24), pattern(65_536), pattern(3)];
+    let parts = [
+        pattern(24),
+        pattern(65_536),
+        pattern(24),
+        pattern(65_536),
+        pattern(3),
+    ];
     let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
-    let count =
-        std::future::poll_fn(|cx| Pin::new(&mut client).poll_write_vectored(cx, &slices)).await.unwrap();
+    let count = std::future::poll_fn(|cx| Pin::new(&mut client).poll_write_vectored(cx, &slices))
+        .await
+        .unwrap();
     assert_eq!(count, parts.iter().map(Vec::len).sum::<usize>());
     client.flush().await.unwrap();
     let mut received = vec![0; count];
@@ -155,10 +187,22 @@ async fn untrusted_server_receives_an_alert() {
     let (server, _) = configs();
     let (_, other) = configs();
     let (server, client) = connect_pair(server, other).await;
-    let tls_error =
-        |error: io::Error| error.get_ref().unwrap().downcast_ref::<rustls::Error>().unwrap().clone();
-    assert!(matches!(tls_error(client.unwrap_err()), rustls::Error::InvalidCertificate(_)));
-    assert!(matches!(tls_error(server.unwrap_err()), rustls::Error::AlertReceived(_)));
+    let tls_error = |error: io::Error| {
+        error
+            .get_ref()
+            .unwrap()
+            .downcast_ref::<rustls::Error>()
+            .unwrap()
+            .clone()
+    };
+    assert!(matches!(
+        tls_error(client.unwrap_err()),
+        rustls::Error::InvalidCertificate(_)
+    ));
+    assert!(matches!(
+        tls_error(server.unwrap_err()),
+        rustls::Error::AlertReceived(_)
+    ));
 }
 
 #[tokio::test]
@@ -197,7 +241,8 @@ async fn idle_connection_releases_its_buffers() {
         client.read_exact(&mut [0]).await.unwrap();
     }
     for end in [&mut server, &mut client] {
-        let idle_read = tokio::time::timeout(std::time::Duration::from_millis(20), end.read(&mut [0])).await;
+        let idle_read =
+            tokio::time::timeout(std::time::Duration::from_millis(20), end.read(&mut [0])).await;
         assert!(idle_read.is_err());
         assert_eq!(end.inner.get_ref().0.unread.capacity(), 0);
     }

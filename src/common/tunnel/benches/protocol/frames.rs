@@ -11,13 +11,18 @@ const FRAMES_PER_CHUNK: usize = 100;
 const PAYLOAD_LEN: usize = 64 * 1024;
 /// The plaintext size of one TLS record.
 const CHUNK_LEN: usize = 16 * 1024;
-const KINDS: [&str; 7] = ["hello", "open", "open_ack", "data_64", "credit", "fin", "reset"];
+const KINDS: [&str; 7] = [
+    "hello", "open", "open_ack", "data_64", "credit", "fin", "reset",
+];
 
 fn frame(kind: &str) -> Frame {
     let session = 7;
     match kind {
         "hello" => Frame::Hello(Hello::new(1, 1, 0)),
-        "open" => Frame::Open { session, request: OpenRequest::resource("orders-db") },
+        "open" => Frame::Open {
+            session,
+            request: OpenRequest::resource("orders-db"),
+        },
         "open_ack" => Frame::OpenAck {
             session,
             result: OpenResult::Ok,
@@ -25,10 +30,25 @@ fn frame(kind: &str) -> Frame {
             detail: String::new(),
             preface: 0,
         },
-        "data_64" => Frame::Data { session, offset: 0, bytes: Bytes::from_static(&[7; 64]) },
-        "credit" => Frame::Credit { session, consumed: 1 << 20, window: 1 << 18 },
-        "fin" => Frame::Fin { session, offset: 1 << 20 },
-        _ => Frame::Reset { session, reason: ResetReason::TargetReset, detail: "reset by peer".to_owned() },
+        "data_64" => Frame::Data {
+            session,
+            offset: 0,
+            bytes: Bytes::from_static(&[7; 64]),
+        },
+        "credit" => Frame::Credit {
+            session,
+            consumed: 1 << 20,
+            window: 1 << 18,
+        },
+        "fin" => Frame::Fin {
+            session,
+            offset: 1 << 20,
+        },
+        _ => Frame::Reset {
+            session,
+            reason: ResetReason::TargetReset,
+            detail: "reset by peer".to_owned(),
+        },
     }
 }
 
@@ -72,24 +92,35 @@ fn decode_100(bencher: Bencher<'_, '_>, kind: &str) {
 fn encode_64_kib_of_data(bencher: Bencher<'_, '_>) {
     let payload = Bytes::from(vec![7; PAYLOAD_LEN]);
     let mut out = BytesMut::with_capacity(1024);
-    bencher.counter(BytesCount::new(PAYLOAD_LEN)).bench_local(|| {
-        out.clear();
-        encode_data_header(7, 1 << 20, payload.len(), &mut out);
-        (black_box(out.len()), payload.clone())
-    });
+    bencher
+        .counter(BytesCount::new(PAYLOAD_LEN))
+        .bench_local(|| {
+            out.clear();
+            encode_data_header(7, 1 << 20, payload.len(), &mut out);
+            (black_box(out.len()), payload.clone())
+        });
 }
 
 #[divan::bench]
 fn decode_64_kib_of_data(bencher: Bencher<'_, '_>) {
     let mut wire = BytesMut::new();
-    encode(&Frame::Data { session: 7, offset: 0, bytes: Bytes::from(vec![7; PAYLOAD_LEN]) }, &mut wire);
+    encode(
+        &Frame::Data {
+            session: 7,
+            offset: 0,
+            bytes: Bytes::from(vec![7; PAYLOAD_LEN]),
+        },
+        &mut wire,
+    );
     let wire = wire.freeze();
     let mut decoder = FrameDecoder::new();
-    bencher.counter(BytesCount::new(PAYLOAD_LEN)).bench_local(|| {
-        let mut rest = wire.clone();
-        while !rest.is_empty() {
-            let chunk = rest.split_to(rest.len().min(CHUNK_LEN));
-            count_decoded(&mut decoder, chunk);
-        }
-    });
+    bencher
+        .counter(BytesCount::new(PAYLOAD_LEN))
+        .bench_local(|| {
+            let mut rest = wire.clone();
+            while !rest.is_empty() {
+                let chunk = rest.split_to(rest.len().min(CHUNK_LEN));
+                count_decoded(&mut decoder, chunk);
+            }
+        });
 }

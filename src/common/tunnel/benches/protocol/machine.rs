@@ -52,16 +52,23 @@ fn round_robin_1000(bencher: Bencher<'_, '_>) {
     let mut pair = BundlePair::new();
     let ids: Vec<u64> = (0..SESSIONS).map(|_| pair.open()).collect();
     let payload = Bytes::from(vec![7; BYTES_PER_SESSION]);
-    bencher.counter(BytesCount::new(SESSIONS * BYTES_PER_SESSION)).bench_local(|| {
-        for id in &ids {
-            assert_eq!(pair.gateway.bundle.send(*id, &mut payload.clone()), Ok(BYTES_PER_SESSION));
-        }
-        pair.run_until_idle();
-        for id in &ids {
-            while let RecvOutcome::Bytes(_) = pair.agent.bundle.recv(*id, usize::MAX, pair.now) {}
-        }
-        pair.run_until_idle();
-    });
+    bencher
+        .counter(BytesCount::new(SESSIONS * BYTES_PER_SESSION))
+        .bench_local(|| {
+            for id in &ids {
+                assert_eq!(
+                    pair.gateway.bundle.send(*id, &mut payload.clone()),
+                    Ok(BYTES_PER_SESSION)
+                );
+            }
+            pair.run_until_idle();
+            for id in &ids {
+                while let RecvOutcome::Bytes(_) = pair.agent.bundle.recv(*id, usize::MAX, pair.now)
+                {
+                }
+            }
+            pair.run_until_idle();
+        });
 }
 
 /// Processes one credit frame for each of 1,000 sessions.
@@ -71,9 +78,16 @@ fn credits_1000(bencher: Bencher<'_, '_>) {
     let ids: Vec<u64> = (0..SESSIONS).map(|_| pair.open()).collect();
     bencher.counter(SESSIONS).bench_local(|| {
         for id in &ids {
-            let credit = Frame::Credit { session: *id, consumed: 0, window: 1 << 18 };
+            let credit = Frame::Credit {
+                session: *id,
+                consumed: 0,
+                window: 1 << 18,
+            };
             let key = pair.gateway.key;
-            pair.gateway.bundle.handle_frame(key, credit, pair.now).expect("a valid credit");
+            pair.gateway
+                .bundle
+                .handle_frame(key, credit, pair.now)
+                .expect("a valid credit");
         }
     });
 }
@@ -89,7 +103,9 @@ fn resume_1000(bencher: Bencher<'_, '_>) {
         pair.replace_tunnel();
         pair.run_until_idle();
         let session_count = |end: &crate::pair::BenchEndpoint| {
-            end.bundle.tunnel(end.key).map(|tunnel| tunnel.session_count())
+            end.bundle
+                .tunnel(end.key)
+                .map(|tunnel| tunnel.session_count())
         };
         assert_eq!(
             (session_count(&pair.gateway), session_count(&pair.agent)),

@@ -35,7 +35,13 @@ impl BundlePair {
         let (gateway, agent) = ready_tunnels(1, now);
         let gateway = BenchEndpoint::new(gateway, TunnelRole::Gateway, now);
         let agent = BenchEndpoint::new(agent, TunnelRole::Agent, now);
-        let mut pair = Self { now, gateway, agent, connection_seq: 1, next_id: 1 };
+        let mut pair = Self {
+            now,
+            gateway,
+            agent,
+            connection_seq: 1,
+            next_id: 1,
+        };
         pair.run_until_idle();
         pair
     }
@@ -62,7 +68,10 @@ impl BundlePair {
         }
         self.run_until_idle();
         for end in [&mut self.gateway, &mut self.agent] {
-            assert_eq!(end.bundle.recv(id, usize::MAX, self.now), RecvOutcome::Finished);
+            assert_eq!(
+                end.bundle.recv(id, usize::MAX, self.now),
+                RecvOutcome::Finished
+            );
             end.bundle.release(id, self.now);
         }
         self.run_until_idle();
@@ -92,11 +101,18 @@ impl BenchEndpoint {
     fn new(tunnel: Tunnel, role: TunnelRole, now: Instant) -> Self {
         let mut bundle = Bundle::new(Config::default(), role);
         let key = bundle.join(tunnel, now);
-        Self { bundle, key, role, decoder: FrameDecoder::new(), batch: Vec::new() }
+        Self {
+            bundle,
+            key,
+            role,
+            decoder: FrameDecoder::new(),
+            batch: Vec::new(),
+        }
     }
 
     fn replace(&mut self, tunnel: Tunnel, now: Instant) {
-        self.bundle.with_tunnel(self.key, now, |tunnel| tunnel.handle_connection_lost("cut"));
+        self.bundle
+            .with_tunnel(self.key, now, |tunnel| tunnel.handle_connection_lost("cut"));
         self.drain_events();
         self.bundle.handle_driver_stopped(self.key);
         self.key = self.bundle.join(tunnel, now);
@@ -105,11 +121,15 @@ impl BenchEndpoint {
 
     /// Passes one batch to the other side, without a copy.
     fn transmit_to(&mut self, to: &mut Self, now: Instant) -> bool {
-        let count = self.bundle.poll_transmit(self.key, now, MAX_BATCH_SIZE, &mut self.batch);
+        let count = self
+            .bundle
+            .poll_transmit(self.key, now, MAX_BATCH_SIZE, &mut self.batch);
         for chunk in self.batch.drain(..) {
             to.decoder.push(chunk);
             while let Some(frame) = to.decoder.next_frame().expect("frames") {
-                to.bundle.handle_frame(to.key, frame, now).expect("a valid frame");
+                to.bundle
+                    .handle_frame(to.key, frame, now)
+                    .expect("a valid frame");
             }
         }
         self.drain_events();
@@ -120,15 +140,26 @@ impl BenchEndpoint {
     fn drain_events(&mut self) {
         self.bundle.take_modified_tunnels();
         while let Some(event) = self.bundle.poll_tunnel_event(self.key) {
-            assert!(!matches!(event, TunnelEvent::Reset { .. }), "{:?}: {event:?}", self.role);
+            assert!(
+                !matches!(event, TunnelEvent::Reset { .. }),
+                "{:?}: {event:?}",
+                self.role
+            );
         }
     }
 }
 
 fn ready_tunnels(connection_seq: u64, now: Instant) -> (Tunnel, Tunnel) {
     let budget = Budget::default();
-    let new =
-        |role| Tunnel::new(Config::default(), role, Hello::new(1, connection_seq, 0), budget.clone(), now);
+    let new = |role| {
+        Tunnel::new(
+            Config::default(),
+            role,
+            Hello::new(1, connection_seq, 0),
+            budget.clone(),
+            now,
+        )
+    };
     let mut gateway = new(TunnelRole::Gateway);
     let mut agent = new(TunnelRole::Agent);
     deliver_hello(&mut gateway, &mut agent, now);

@@ -28,7 +28,8 @@ impl AbandonedTunnels {
     /// Records that a tunnel has ended. Any `Abandon` frames that it carried may be lost, so they will be
     /// sent again.
     pub(super) fn record_ended(&mut self, key: TunnelKey, connection_seq: u64) {
-        self.unannounced.extend(self.announced.remove(&key).unwrap_or_default());
+        self.unannounced
+            .extend(self.announced.remove(&key).unwrap_or_default());
         self.unannounced.insert(connection_seq);
         drop_oldest_over_limit(&mut self.unannounced);
     }

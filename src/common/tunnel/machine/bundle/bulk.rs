@@ -96,7 +96,10 @@ impl Bundle {
     /// How many bulk connections the bundle has and needs. A change also modifies its tunnels: see
     /// [`Self::take_modified_tunnels`].
     pub fn bulk_counts(&self) -> BulkCounts {
-        let counts = |pool: &BulkPool| BulkCounts { wanted: pool.wanted, open: pool.connections.len() };
+        let counts = |pool: &BulkPool| BulkCounts {
+            wanted: pool.wanted,
+            open: pool.connections.len(),
+        };
         self.bulk.as_deref().map(counts).unwrap_or_default()
     }
 
@@ -106,14 +109,19 @@ impl Bundle {
             let pool = self.bulk.get_or_insert_with(|| BulkPool::new(now));
             pool.connections.insert(key, DeliveryWindow::new(now));
         } else {
-            connection.close(CloseReason::Duplicate, "the limit on bulk connections has been reached");
+            connection.close(
+                CloseReason::Duplicate,
+                "the limit on bulk connections has been reached",
+            );
         }
         self.tunnels.insert(key, connection);
         self.update_bulk(now);
     }
 
     pub(super) fn is_bulk_connection(&self, key: TunnelKey) -> bool {
-        self.bulk.as_ref().is_some_and(|pool| pool.connections.contains_key(&key))
+        self.bulk
+            .as_ref()
+            .is_some_and(|pool| pool.connections.contains_key(&key))
     }
 
     /// Handles a frame on a bulk connection.
@@ -123,20 +131,31 @@ impl Bundle {
         frame: Frame,
         now: Instant,
     ) -> Result<(), ProtocolError> {
-        self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame.clone(), now)).unwrap_or(Ok(()))?;
-        let Some(pool) = &mut self.bulk else { return Ok(()) };
-        let Some(window) = pool.connections.get_mut(&key) else { return Ok(()) };
+        self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame.clone(), now))
+            .unwrap_or(Ok(()))?;
+        let Some(pool) = &mut self.bulk else {
+            return Ok(());
+        };
+        let Some(window) = pool.connections.get_mut(&key) else {
+            return Ok(());
+        };
         let result = match frame {
-            Frame::Data { session, offset, bytes } => {
+            Frame::Data {
+                session,
+                offset,
+                bytes,
+            } => {
                 window.last_used = now;
                 self.receive_bulk_data(session, offset, bytes)
             }
-            Frame::BulkAck { received } => window.handle_ack(received, pool.rtt, now).map(|count| {
-                pool.delivered = pool.delivered.map(|(since, total)| (since, total + count));
-                if let Some(limit) = &mut pool.queue_limit {
-                    limit.record_delivered(count);
-                }
-            }),
+            Frame::BulkAck { received } => {
+                window.handle_ack(received, pool.rtt, now).map(|count| {
+                    pool.delivered = pool.delivered.map(|(since, total)| (since, total + count));
+                    if let Some(limit) = &mut pool.queue_limit {
+                        limit.record_delivered(count);
+                    }
+                })
+            }
             _ => Ok(()),
         };
         if let Err(error) = &result {
@@ -147,17 +166,27 @@ impl Bundle {
 
     /// Data for a session that has ended is ignored. The sender waits until both sides know a session, so one
     /// that was never offered belongs to another bundle. Acknowledging its data would lose it for good.
-    fn receive_bulk_data(&mut self, session: u64, offset: u64, bytes: Bytes) -> Result<(), ProtocolError> {
+    fn receive_bulk_data(
+        &mut self,
+        session: u64,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), ProtocolError> {
         let key = self.tunnel_of(session);
-        if key.is_none() && self.role == TunnelRole::Agent && self.offered.was_never_inserted(session) {
-            return Err(ProtocolError::NeverOpened { frame: "data", session });
+        if key.is_none()
+            && self.role == TunnelRole::Agent
+            && self.offered.was_never_inserted(session)
+        {
+            return Err(ProtocolError::NeverOpened {
+                frame: "data",
+                session,
+            });
         }
         let result = match key.and_then(|key| self.tunnels.get_mut(&key)) {
             Some(tunnel) => tunnel.receive_bulk_data(session, offset, bytes),
-            None => self
-                .parked
-                .get_mut(session)
-                .map_or(Ok(()), |entry| entry.session.handle_bulk_data(offset, bytes)),
+            None => self.parked.get_mut(session).map_or(Ok(()), |entry| {
+                entry.session.handle_bulk_data(offset, bytes)
+            }),
         };
         if let Some(key) = key {
             mark_modified(&mut self.modified, key);
@@ -166,14 +195,26 @@ impl Bundle {
     }
 
     pub(super) fn handle_bulk_demand(&mut self, connections: u16, now: Instant) {
-        self.bulk.get_or_insert_with(|| BulkPool::new(now)).peer_demand.record(connections.into(), now);
+        self.bulk
+            .get_or_insert_with(|| BulkPool::new(now))
+            .peer_demand
+            .record(connections.into(), now);
         self.update_bulk(now);
     }
 
     pub(super) fn handle_queue_delay(&mut self, key: TunnelKey, delay: Duration, now: Instant) {
-        let limit = self.bulk.as_mut().and_then(|pool| pool.queue_limit.as_mut());
-        let Some((limit, tunnel)) = limit.zip(self.tunnels.get_mut(&key)) else { return };
-        if tunnel.bulk_senders.base_rtt().is_some_and(|rtt| !limit.update(delay, rtt, now)) {
+        let limit = self
+            .bulk
+            .as_mut()
+            .and_then(|pool| pool.queue_limit.as_mut());
+        let Some((limit, tunnel)) = limit.zip(self.tunnels.get_mut(&key)) else {
+            return;
+        };
+        if tunnel
+            .bulk_senders
+            .base_rtt()
+            .is_some_and(|rtt| !limit.update(delay, rtt, now))
+        {
             tunnel.bulk_senders.queue_delay.reset();
         }
     }
@@ -185,28 +226,45 @@ impl Bundle {
         pool.now = now.unwrap_or(pool.now);
         let used = pool.demand.min(pool.connections.len()).max(1);
         // Without BBR, the first connection must leave data for those that are still being opened.
-        let single_limit =
-            (pool.demand <= 1).then(|| pool.queue_limit.as_ref().map_or(u64::MAX, QueueLimit::bytes));
+        let single_limit = (pool.demand <= 1).then(|| {
+            pool.queue_limit
+                .as_ref()
+                .map_or(u64::MAX, QueueLimit::bytes)
+        });
         for (key, window) in pool.connections.iter_mut().take(used) {
             loop {
                 let waiting = self.tunnels.iter().filter(|(_, tunnel)| {
                     tunnel.carries_sessions() && !tunnel.bulk_senders.waiting.is_empty()
                 });
-                let next_source =
-                    waiting.map(|(key, _)| *key).min_by_key(|key| (*key <= pool.last_source, *key));
+                let next_source = waiting
+                    .map(|(key, _)| *key)
+                    .min_by_key(|key| (*key <= pool.last_source, *key));
                 let Some(source) = next_source else { return };
-                let Some(connection) = self.tunnels.get(key) else { break };
-                let is_writable =
-                    connection.bulk_link.as_ref().is_some_and(|link| link.queued_len() < MAX_QUEUED_LEN);
+                let Some(connection) = self.tunnels.get(key) else {
+                    break;
+                };
+                let is_writable = connection
+                    .bulk_link
+                    .as_ref()
+                    .is_some_and(|link| link.queued_len() < MAX_QUEUED_LEN);
                 if !is_writable || !window.has_room(single_limit) {
                     break;
                 }
-                let max_frame = connection.peer().map_or(0, |peer| peer.max_frame as usize).min(MAX_DATA_LEN);
+                let max_frame = connection
+                    .peer()
+                    .map_or(0, |peer| peer.max_frame as usize)
+                    .min(MAX_DATA_LEN);
                 let len = window.segment_len().min(max_frame);
                 pool.last_source = source;
                 mark_modified(&mut self.modified, source);
-                let segment = self.tunnels.get_mut(&source).and_then(|tunnel| tunnel.next_segment(len));
-                let link = self.tunnels.get_mut(key).and_then(|connection| connection.bulk_link.as_mut());
+                let segment = self
+                    .tunnels
+                    .get_mut(&source)
+                    .and_then(|tunnel| tunnel.next_segment(len));
+                let link = self
+                    .tunnels
+                    .get_mut(key)
+                    .and_then(|connection| connection.bulk_link.as_mut());
                 if let Some((segment, link)) = segment.zip(link) {
                     window.record_sent(segment.session, segment.offset, segment.len, pool.now);
                     if let Some(limit) = &mut pool.queue_limit {
@@ -221,12 +279,19 @@ impl Bundle {
 
     /// Adapts to a change in the connections or the load. Also due at [`BulkPool::next_update`].
     pub(super) fn update_bulk(&mut self, now: Instant) {
-        let is_loaded = || self.session_carriers().any(|tunnel| tunnel.bulk_senders.count() > 0);
+        let is_loaded = || {
+            self.session_carriers()
+                .any(|tunnel| tunnel.bulk_senders.count() > 0)
+        };
         if self.bulk.is_none() && !is_loaded() {
             return;
         }
         let mut pool = self.bulk.take().unwrap_or_else(|| BulkPool::new(now));
-        pool.rtt = self.session_carriers().filter_map(Tunnel::rtt).min().unwrap_or(pool.rtt);
+        pool.rtt = self
+            .session_carriers()
+            .filter_map(Tunnel::rtt)
+            .min()
+            .unwrap_or(pool.rtt);
         let is_review = pool.next_update() <= now;
         if is_review {
             self.review_load(&mut pool, now);
@@ -234,8 +299,10 @@ impl Bundle {
         self.update_demand(&mut pool, is_review, now);
         self.remove_bulk_connections(&mut pool, now);
 
-        let first_sender =
-            self.session_carriers().filter_map(|tunnel| tunnel.bulk_senders.first_behind_proxy()).min();
+        let first_sender = self
+            .session_carriers()
+            .filter_map(|tunnel| tunnel.bulk_senders.first_behind_proxy())
+            .min();
         let offload = if !pool.connections.is_empty() {
             pool.wait_deadline = None;
             Offload::All
@@ -251,7 +318,11 @@ impl Bundle {
         };
         let is_idle = pool.connections.is_empty() && pool.last_wanted + IDLE_TIMEOUT <= now;
         let mut needs_probe = pool.queue_limit.is_some();
-        for (key, tunnel) in self.tunnels.iter_mut().filter(|(_, tunnel)| tunnel.carries_sessions()) {
+        for (key, tunnel) in self
+            .tunnels
+            .iter_mut()
+            .filter(|(_, tunnel)| tunnel.carries_sessions())
+        {
             tunnel.set_probing(std::mem::take(&mut needs_probe));
             tunnel.set_offload(offload);
             tunnel.bulk_senders.next_update = (!is_idle).then(|| pool.next_update());
@@ -262,17 +333,26 @@ impl Bundle {
     }
 
     fn session_carriers(&self) -> impl Iterator<Item = &Tunnel> {
-        self.tunnels.values().filter(|tunnel| tunnel.carries_sessions())
+        self.tunnels
+            .values()
+            .filter(|tunnel| tunnel.carries_sessions())
     }
 
     fn review_load(&mut self, pool: &mut BulkPool, now: Instant) {
-        self.tunnels.values_mut().for_each(Tunnel::expire_bulk_senders);
-        pool.connections.values_mut().for_each(|window| window.expire(pool.rtt, now));
+        self.tunnels
+            .values_mut()
+            .for_each(Tunnel::expire_bulk_senders);
+        pool.connections
+            .values_mut()
+            .for_each(|window| window.expire(pool.rtt, now));
         let is_busy = !pool.connections.is_empty()
-            && self.session_carriers().any(|tunnel| tunnel.bulk_senders.count() > 0);
+            && self
+                .session_carriers()
+                .any(|tunnel| tunnel.bulk_senders.count() > 0);
         pool.last_review = now;
         let measured = pool.delivered.filter(|_| is_busy);
-        let measured = measured.map(|(since, bytes)| ((now - since).div_duration_f64(pool.rtt), bytes));
+        let measured =
+            measured.map(|(since, bytes)| ((now - since).div_duration_f64(pool.rtt), bytes));
         if measured.is_none_or(|(rtts, _)| rtts >= MEASUREMENT_RTTS) {
             pool.bytes_per_rtt = measured.map(|(rtts, bytes)| (bytes as f64 / rtts) as u64);
             pool.delivered = is_busy.then_some((now, 0));
@@ -281,11 +361,15 @@ impl Bundle {
 
     /// Computes the demand, and announces it if it has risen or a review is due.
     fn update_demand(&mut self, pool: &mut BulkPool, is_review: bool, now: Instant) {
-        let loaded =
-            || self.session_carriers().map(|tunnel| &tunnel.bulk_senders).filter(|it| it.count() > 0);
+        let loaded = || {
+            self.session_carriers()
+                .map(|tunnel| &tunnel.bulk_senders)
+                .filter(|it| it.count() > 0)
+        };
         let load = BulkLoad {
             senders: loaded().map(|senders| senders.count()).sum(),
-            tolerates_loss: loaded().all(|it| it.base_rtt().is_some_and(|rtt| it.path.tolerates_loss(rtt))),
+            tolerates_loss: loaded()
+                .all(|it| it.base_rtt().is_some_and(|rtt| it.path.tolerates_loss(rtt))),
             bytes_per_rtt: pool.bytes_per_rtt,
         };
         let max = usize::from(self.config.max_bulk_connections);
@@ -308,7 +392,9 @@ impl Bundle {
             let first_connection = pool.connections.keys().next().copied();
             for (key, tunnel) in &mut self.tunnels {
                 if tunnel.is_ready() && (!tunnel.is_bulk() || Some(*key) == first_connection) {
-                    tunnel.lanes.push_control(Frame::BulkDemand { connections: demand as u16 });
+                    tunnel.lanes.push_control(Frame::BulkDemand {
+                        connections: demand as u16,
+                    });
                     mark_modified(&mut self.modified, *key);
                 }
             }
@@ -340,10 +426,15 @@ impl Bundle {
                 }
                 mark_modified(&mut self.modified, key);
             }
-            let undelivered = pool.connections.remove(&key).map(|window| window.undelivered());
+            let undelivered = pool
+                .connections
+                .remove(&key)
+                .map(|window| window.undelivered());
             for (session, offset) in undelivered.unwrap_or_default() {
                 // A parked session needs nothing: it resumes from the peer's first gap.
-                self.tunnels.values_mut().for_each(|tunnel| tunnel.retransmit_from(session, offset));
+                self.tunnels
+                    .values_mut()
+                    .for_each(|tunnel| tunnel.retransmit_from(session, offset));
             }
         }
     }

@@ -25,7 +25,9 @@ impl BulkLoad {
         if self.senders == 0 || self.tolerates_loss {
             return self.senders.min(1);
         }
-        let useful = self.bytes_per_rtt.map_or(u64::MAX, |bytes| 2 + bytes / MIN_BYTES_PER_RTT);
+        let useful = self
+            .bytes_per_rtt
+            .map_or(u64::MAX, |bytes| 2 + bytes / MIN_BYTES_PER_RTT);
         (self.senders + 1 + self.senders / 8).min(usize::try_from(useful).unwrap_or(usize::MAX))
     }
 }
@@ -42,7 +44,9 @@ impl PeerDemand {
     }
 
     pub(super) fn connections(&self, now: Instant) -> usize {
-        self.0.filter(|(_, expires)| now < *expires).map_or(0, |(connections, _)| connections)
+        self.0
+            .filter(|(_, expires)| now < *expires)
+            .map_or(0, |(connections, _)| connections)
     }
 }
 
@@ -62,7 +66,11 @@ mod tests {
             (16, false, Some(6_000), 3),
             (16, false, Some(0), 2),
         ] {
-            let load = BulkLoad { senders, tolerates_loss, bytes_per_rtt };
+            let load = BulkLoad {
+                senders,
+                tolerates_loss,
+                bytes_per_rtt,
+            };
             assert_eq!(load.connections(), expected, "{load:?}");
         }
     }

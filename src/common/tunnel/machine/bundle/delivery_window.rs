@@ -45,7 +45,14 @@ impl DeliveryWindow {
     pub(super) fn new(now: Instant) -> Self {
         let in_flight = VecDeque::new();
         let recent = VecDeque::new();
-        Self { in_flight, sent: 0, delivered: 0, recent, limit: MIN_LIMIT, last_used: now }
+        Self {
+            in_flight,
+            sent: 0,
+            delivered: 0,
+            recent,
+            limit: MIN_LIMIT,
+            last_used: now,
+        }
     }
 
     /// Whether the connection may take another segment. `other_limit`, in bytes, replaces its own.
@@ -60,12 +67,19 @@ impl DeliveryWindow {
 
     /// The maximum length of the next segment. A slow connection gets short ones, so that sessions take turns.
     pub(super) fn segment_len(&self) -> usize {
-        usize::try_from(self.limit / 16).unwrap_or(usize::MAX).clamp(MIN_SEGMENT_LEN, PACKET_PAYLOAD_SIZE)
+        usize::try_from(self.limit / 16)
+            .unwrap_or(usize::MAX)
+            .clamp(MIN_SEGMENT_LEN, PACKET_PAYLOAD_SIZE)
     }
 
     pub(super) fn record_sent(&mut self, session: u64, offset: u64, len: usize, now: Instant) {
         self.sent += len as u64;
-        self.in_flight.push_back(SentSegment { session, offset, end: self.sent, sent_at: now });
+        self.in_flight.push_back(SentSegment {
+            session,
+            offset,
+            end: self.sent,
+            sent_at: now,
+        });
         self.last_used = now;
     }
 
@@ -77,12 +91,26 @@ impl DeliveryWindow {
         now: Instant,
     ) -> Result<u64, ProtocolError> {
         if !(self.delivered..=self.sent).contains(&received) {
-            return Err(ProtocolError::BulkAck { received, sent: self.sent });
+            return Err(ProtocolError::BulkAck {
+                received,
+                sent: self.sent,
+            });
         }
         let count = received - std::mem::replace(&mut self.delivered, received);
-        let is_prompt = self.in_flight.front().is_some_and(|oldest| now < oldest.sent_at + rtt * 5 / 4);
-        while self.in_flight.pop_front_if(|segment| segment.end <= received).is_some() {}
-        let weighted = if is_prompt { count * PROMPT_WEIGHT } else { count };
+        let is_prompt = self
+            .in_flight
+            .front()
+            .is_some_and(|oldest| now < oldest.sent_at + rtt * 5 / 4);
+        while self
+            .in_flight
+            .pop_front_if(|segment| segment.end <= received)
+            .is_some()
+        {}
+        let weighted = if is_prompt {
+            count * PROMPT_WEIGHT
+        } else {
+            count
+        };
         match self.recent.back_mut() {
             Some((start, bytes)) if now <= *start + rtt / 4 => *bytes += weighted,
             _ => self.recent.push_back((now, weighted)),
@@ -95,7 +123,9 @@ impl DeliveryWindow {
 
     /// Lowers the limit by the deliveries that are no longer recent.
     pub(super) fn expire(&mut self, rtt: Duration, now: Instant) {
-        while let Some((_, bytes)) = self.recent.pop_front_if(|(start, _)| *start + rtt * HORIZON_RTTS < now)
+        while let Some((_, bytes)) = self
+            .recent
+            .pop_front_if(|(start, _)| *start + rtt * HORIZON_RTTS < now)
         {
             self.limit -= bytes;
         }
@@ -125,7 +155,11 @@ mod tests {
         window.record_sent(1, 0, 40_000, start);
         assert!(!window.has_room(None) && window.has_room(Some(50_000)));
         assert_eq!(window.handle_ack(10_000, RTT, start + RTT), Ok(10_000));
-        assert_eq!(window.limit, MIN_LIMIT + 40_000, "delivered without queueing");
+        assert_eq!(
+            window.limit,
+            MIN_LIMIT + 40_000,
+            "delivered without queueing"
+        );
         assert_eq!(window.handle_ack(20_000, RTT, start + RTT * 2), Ok(10_000));
         assert_eq!(window.limit, MIN_LIMIT + 50_000);
         window.expire(RTT, start + RTT * 6);

@@ -17,7 +17,11 @@ const AGENT_GRACE: Duration = Duration::from_secs(5);
 
 impl Bundle {
     pub(super) fn handle_bundle_events(&mut self, key: TunnelKey, now: Instant) {
-        while let Some(tunnel) = self.tunnels.get_mut(&key).filter(|tunnel| tunnel.has_bundle_events()) {
+        while let Some(tunnel) = self
+            .tunnels
+            .get_mut(&key)
+            .filter(|tunnel| tunnel.has_bundle_events())
+        {
             for event in tunnel.take_bundle_events() {
                 match event {
                     BundleEvent::Ended { reason } => {
@@ -25,10 +29,16 @@ impl Bundle {
                         self.update_bulk(now);
                     }
                     BundleEvent::BulkChanged => self.update_bulk(now),
-                    BundleEvent::BulkDemand { connections } => self.handle_bulk_demand(connections, now),
+                    BundleEvent::BulkDemand { connections } => {
+                        self.handle_bulk_demand(connections, now)
+                    }
                     BundleEvent::QueueDelay { delay } => self.handle_queue_delay(key, delay, now),
-                    BundleEvent::Resume { session, point } => self.handle_resume(key, session, &point, now),
-                    BundleEvent::Abandon { connection_seq } => self.handle_abandon(key, connection_seq, now),
+                    BundleEvent::Resume { session, point } => {
+                        self.handle_resume(key, session, &point, now)
+                    }
+                    BundleEvent::Abandon { connection_seq } => {
+                        self.handle_abandon(key, connection_seq, now)
+                    }
                     BundleEvent::ResumeDone { connection_seq } => {
                         self.handle_resume_done(connection_seq, now)
                     }
@@ -41,9 +51,15 @@ impl Bundle {
     /// Parks the sessions of an ended tunnel until they can resume, which is immediately if another tunnel is
     /// available.
     fn handle_tunnel_ended(&mut self, key: TunnelKey, reason: CloseReason, now: Instant) {
-        let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
+        let Some(tunnel) = self.tunnels.get_mut(&key) else {
+            return;
+        };
         let connection_seq = tunnel.connection_seq();
-        let resumable = if reason.allows_resume() { tunnel.take_resumable_sessions() } else { Vec::new() };
+        let resumable = if reason.allows_resume() {
+            tunnel.take_resumable_sessions()
+        } else {
+            Vec::new()
+        };
         self.abandoned.record_ended(key, connection_seq);
         let other = self.best_tunnel(now);
         for (id, entry) in resumable {
@@ -57,16 +73,27 @@ impl Bundle {
                 TunnelRole::Gateway => timeout,
                 TunnelRole::Agent => timeout + AGENT_GRACE,
             };
-            let deadline =
-                entry.phase.open_deadline().map_or(now + wait, |deadline| deadline.min(now + wait));
-            let parked = ParkedSession { entry, connection_seq, deadline };
+            let deadline = entry
+                .phase
+                .open_deadline()
+                .map_or(now + wait, |deadline| deadline.min(now + wait));
+            let parked = ParkedSession {
+                entry,
+                connection_seq,
+                deadline,
+            };
             // If the agent cannot know of the session, or no data was sent with the open, retrying on another
             // agent is better than waiting for this one.
             if other.is_none() && parked.entry.open_unsent {
                 if !parked.entry.released {
                     let result = OpenResult::Internal;
-                    let detail = "the tunnel was lost before the session request was sent".to_owned();
-                    self.events.push_back(TunnelEvent::Opened { session: id, result, detail });
+                    let detail =
+                        "the tunnel was lost before the session request was sent".to_owned();
+                    self.events.push_back(TunnelEvent::Opened {
+                        session: id,
+                        result,
+                        detail,
+                    });
                 }
                 continue;
             }
@@ -89,12 +116,18 @@ impl Bundle {
 
     /// Selects the tunnel to migrate sessions to, if any is alive.
     fn best_tunnel(&self, now: Instant) -> Option<TunnelKey> {
-        let usable = |tunnel: &Tunnel| tunnel.carries_sessions() && tunnel.liveness() == Liveness::Alive;
+        let usable =
+            |tunnel: &Tunnel| tunnel.carries_sessions() && tunnel.liveness() == Liveness::Alive;
         let usable = self.tunnels.iter().filter(|(_, tunnel)| usable(tunnel));
         usable
             .min_by_key(|(key, tunnel)| {
                 let stale = tunnel.time_since_last_frame(now) > RECENT_ACTIVITY;
-                (stale, tunnel.is_peer_draining(), tunnel.session_count(), **key)
+                (
+                    stale,
+                    tunnel.is_peer_draining(),
+                    tunnel.session_count(),
+                    **key,
+                )
             })
             .map(|(key, _)| *key)
     }
@@ -110,7 +143,9 @@ impl Bundle {
         let suspects: Vec<_> = self.tunnels.iter().filter_map(suspect).collect();
         for key in suspects {
             let detail = "moved sessions from an unresponsive tunnel to another tunnel";
-            self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::ConnectionLost, detail));
+            self.with_tunnel(key, now, |tunnel| {
+                tunnel.close(CloseReason::ConnectionLost, detail)
+            });
             self.modified.push(key);
         }
     }
@@ -119,7 +154,9 @@ impl Bundle {
     /// abandoned tunnel. The gateway then sends a `Resume` for each waiting session, followed by
     /// `ResumeDone`.
     pub(super) fn migrate_to(&mut self, key: TunnelKey) {
-        let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
+        let Some(tunnel) = self.tunnels.get_mut(&key) else {
+            return;
+        };
         let abandoned = self.abandoned.take_announcements(key);
         // Sent first, so that late frames on the old tunnels cannot undo the resumes.
         for connection_seq in &abandoned {
@@ -133,7 +170,9 @@ impl Bundle {
                 }
                 tunnel.request_resume(id, entry);
             }
-            abandoned.into_iter().for_each(|connection_seq| tunnel.queue_resume_done(connection_seq));
+            abandoned
+                .into_iter()
+                .for_each(|connection_seq| tunnel.queue_resume_done(connection_seq));
         }
         self.modified.push(key);
     }
@@ -142,8 +181,11 @@ impl Bundle {
     fn handle_resume(&mut self, key: TunnelKey, id: u64, point: &ResumePoint, now: Instant) {
         let parked_entry = self.parked.remove(id).map(|parked| parked.entry);
         // The gateway may notice the failure first, in which case the session is still on its old tunnel.
-        let entry =
-            parked_entry.or_else(|| self.tunnels.values_mut().find_map(|tunnel| tunnel.detach_session(id)));
+        let entry = parked_entry.or_else(|| {
+            self.tunnels
+                .values_mut()
+                .find_map(|tunnel| tunnel.detach_session(id))
+        });
         let failure = if self.completed.contains(id) {
             ResumeResult::Finished
         } else if self.offered.was_never_inserted(id) {
@@ -151,7 +193,9 @@ impl Bundle {
         } else {
             ResumeResult::Unknown
         };
-        let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
+        let Some(tunnel) = self.tunnels.get_mut(&key) else {
+            return;
+        };
         match entry {
             Some(entry) => {
                 if !entry.released {
@@ -172,8 +216,12 @@ impl Bundle {
             .then_some(*key)
         };
         self.abandoned.record_peer_abandoned(connection_seq);
-        let Some(key) = self.tunnels.iter().find_map(is_abandoned) else { return };
-        self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER));
+        let Some(key) = self.tunnels.iter().find_map(is_abandoned) else {
+            return;
+        };
+        self.with_tunnel(key, now, |tunnel| {
+            tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER)
+        });
         self.modified.push(key);
     }
 
@@ -201,7 +249,10 @@ impl Bundle {
         let detail = detail.to_owned();
         let released = entry.released;
         let done = entry.is_finished_locally();
-        let timed_out = entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
+        let timed_out = entry
+            .phase
+            .open_deadline()
+            .is_some_and(|deadline| deadline <= now);
         if !released && (done || entry.is_fully_delivered()) {
             self.parked.keep_for_reader(session, entry);
         }
@@ -210,9 +261,18 @@ impl Bundle {
             return;
         }
         self.events.push_back(if timed_out {
-            TunnelEvent::Opened { session, result: OpenResult::Timeout, detail }
+            TunnelEvent::Opened {
+                session,
+                result: OpenResult::Timeout,
+                detail,
+            }
         } else {
-            TunnelEvent::Reset { session, reason, detail, by_peer: false }
+            TunnelEvent::Reset {
+                session,
+                reason,
+                detail,
+                by_peer: false,
+            }
         });
     }
 }

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use super::{Bundle, TunnelKey};
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::{Liveness, OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel},
+    machine::{
+        Liveness, OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel,
+    },
 };
 
 enum SessionLocation<'a> {
@@ -34,8 +36,14 @@ impl Bundle {
         request: OpenRequest,
         now: Instant,
     ) -> Result<(), OpenRejection> {
-        let closed = OpenRejection { result: OpenResult::Internal, detail: "the tunnel is closed" };
-        self.tunnels.get_mut(&key).ok_or(closed)?.open(id, request, now)?;
+        let closed = OpenRejection {
+            result: OpenResult::Internal,
+            detail: "the tunnel is closed",
+        };
+        self.tunnels
+            .get_mut(&key)
+            .ok_or(closed)?
+            .open(id, request, now)?;
         self.session_tunnels.insert(id, key);
         Ok(())
     }
@@ -86,19 +94,33 @@ impl Bundle {
     ///
     /// Fails if the session is gone or closed for writing.
     pub fn send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
-        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+        if let Some(tunnel) = self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get_mut(key))
+        {
             return tunnel.send_capacity(id);
         }
         let config = &self.config;
-        self.parked.get_mut(id).map_or(Err(SessionSendError::Gone), |entry| entry.send_capacity(config))
+        self.parked
+            .get_mut(id)
+            .map_or(Err(SessionSendError::Gone), |entry| {
+                entry.send_capacity(config)
+            })
     }
 
     /// See [`Tunnel::has_backlog`].
     pub fn has_backlog(&mut self, id: u64) -> bool {
-        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+        if let Some(tunnel) = self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get_mut(key))
+        {
             return tunnel.has_backlog(id);
         }
-        self.parked.get_mut(id).is_some_and(|entry| entry.has_backlog())
+        self.parked
+            .get_mut(id)
+            .is_some_and(|entry| entry.has_backlog())
     }
 
     /// See [`Tunnel::send`].
@@ -107,13 +129,21 @@ impl Bundle {
     ///
     /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
-        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+        if let Some(tunnel) = self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get_mut(key))
+        {
             let sent = tunnel.send(id, bytes);
             self.distribute_segments(None);
             return sent;
         }
         let config = &self.config;
-        self.parked.get_mut(id).map_or(Err(SessionSendError::Gone), |entry| entry.send(bytes, config))
+        self.parked
+            .get_mut(id)
+            .map_or(Err(SessionSendError::Gone), |entry| {
+                entry.send(bytes, config)
+            })
     }
 
     /// See [`Tunnel::recv`].
@@ -127,15 +157,26 @@ impl Bundle {
 
     /// See [`Tunnel::unacknowledged`].
     pub fn unacknowledged(&self, id: u64) -> u64 {
-        match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get(key)) {
+        match self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get(key))
+        {
             Some(tunnel) => tunnel.unacknowledged(id),
-            None => self.parked.get(id).map_or(0, |entry| entry.session.unacknowledged()),
+            None => self
+                .parked
+                .get(id)
+                .map_or(0, |entry| entry.session.unacknowledged()),
         }
     }
 
     /// See [`Tunnel::preface_len`].
     pub fn preface_len(&self, id: u64) -> u16 {
-        match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get(key)) {
+        match self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get(key))
+        {
             Some(tunnel) => tunnel.preface_len(id),
             None => self.parked.get(id).map_or(0, |entry| entry.preface),
         }
@@ -187,15 +228,25 @@ impl Bundle {
 
     /// See [`Tunnel::is_readable_after_close`].
     pub fn is_readable_after_close(&self, id: u64) -> bool {
-        match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get(key)) {
+        match self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get(key))
+        {
             Some(tunnel) => tunnel.is_readable_after_close(id),
-            None => self.parked.get(id).is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded),
+            None => self
+                .parked
+                .get(id)
+                .is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded),
         }
     }
 
     pub(super) fn remove_tunnel_if_empty(&mut self, key: TunnelKey) {
         if self.stopped.contains(&key)
-            && self.tunnels.get(&key).is_none_or(|tunnel| tunnel.session_count() == 0)
+            && self
+                .tunnels
+                .get(&key)
+                .is_none_or(|tunnel| tunnel.session_count() == 0)
         {
             self.stopped.remove(&key);
             self.tunnels.remove(&key);
@@ -203,9 +254,15 @@ impl Bundle {
     }
 
     fn locate_session(&mut self, id: u64) -> SessionLocation<'_> {
-        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+        if let Some(tunnel) = self
+            .session_tunnels
+            .get(&id)
+            .and_then(|key| self.tunnels.get_mut(key))
+        {
             return SessionLocation::Attached(tunnel);
         }
-        self.parked.get_mut(id).map_or(SessionLocation::Unknown, SessionLocation::Parked)
+        self.parked
+            .get_mut(id)
+            .map_or(SessionLocation::Unknown, SessionLocation::Parked)
     }
 }

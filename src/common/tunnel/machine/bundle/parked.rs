@@ -69,7 +69,10 @@ impl ParkedSessions {
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&SessionEntry> {
-        self.sessions.get(&id).map(|parked| &parked.entry).or_else(|| self.finished.get(&id))
+        self.sessions
+            .get(&id)
+            .map(|parked| &parked.entry)
+            .or_else(|| self.finished.get(&id))
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut SessionEntry> {
@@ -83,8 +86,9 @@ impl ParkedSessions {
 
     /// The sessions that were last on the tunnel with this `connection_seq`.
     pub(super) fn ids_from_tunnel(&self, connection_seq: u64) -> Vec<u64> {
-        let matching =
-            |(id, parked): (&u64, &ParkedSession)| (parked.connection_seq == connection_seq).then_some(*id);
+        let matching = |(id, parked): (&u64, &ParkedSession)| {
+            (parked.connection_seq == connection_seq).then_some(*id)
+        };
         self.sessions.iter().filter_map(matching).collect()
     }
 
@@ -93,7 +97,11 @@ impl ParkedSessions {
     }
 
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(u64, ParkedSession)> {
-        let (_, id) = self.by_deadline.first().copied().filter(|(at, _)| *at <= now)?;
+        let (_, id) = self
+            .by_deadline
+            .first()
+            .copied()
+            .filter(|(at, _)| *at <= now)?;
         Some((id, self.remove(id)?))
     }
 
@@ -103,7 +111,9 @@ impl ParkedSessions {
     }
 
     pub(super) fn has_resource_session(&self) -> bool {
-        self.sessions.values().any(|parked| parked.entry.kind == SessionKind::Resource)
+        self.sessions
+            .values()
+            .any(|parked| parked.entry.kind == SessionKind::Resource)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -58,7 +58,11 @@ impl QueueLimit {
         let peak = self.peak;
         self.peak *= 15.0 / 16.0;
         let target = (base_rtt / 3).max(MIN_TARGET);
-        let threshold = if self.applied.is_some() { target } else { (target * 2).max(MIN_STANDING_DELAY) };
+        let threshold = if self.applied.is_some() {
+            target
+        } else {
+            (target * 2).max(MIN_STANDING_DELAY)
+        };
         let is_high = delay > threshold && self.paused_until.is_none_or(|until| until <= now);
         self.high_samples = if is_high { self.high_samples + 1 } else { 0 };
         let Some((limit, floor)) = self.applied else {
@@ -66,13 +70,19 @@ impl QueueLimit {
             return true;
         };
         if self.high_samples >= SAMPLES_TO_GIVE_UP {
-            *self = Self { paused_until: Some(now + PAUSE), ..Self::default() };
+            *self = Self {
+                paused_until: Some(now + PAUSE),
+                ..Self::default()
+            };
             return false;
         }
         // Half of the change that would reach the target, because its effect shows a round trip late.
         let change = ((base_rtt + target).div_duration_f64(base_rtt + delay) - 1.0) / 2.0;
         self.applied = if is_high {
-            Some(((limit.min(peak) * (1.0 + change.clamp(-0.25, -0.03))).max(floor), floor))
+            Some((
+                (limit.min(peak) * (1.0 + change.clamp(-0.25, -0.03))).max(floor),
+                floor,
+            ))
         } else if limit <= floor && delay < target / 4 {
             // The queue is empty, so what pushed the limit down was jitter, or traffic that has ended.
             None
@@ -108,7 +118,11 @@ mod tests {
 
     /// Runs senders that would each keep `unlimited` bytes in flight, with `extra_delay` from other causes.
     /// Returns the senders' own queueing delay and the bytes in flight, for each round trip after the 50th.
-    fn simulate(senders: usize, unlimited: f64, extra_delay: fn(u32) -> Duration) -> Vec<(Duration, f64)> {
+    fn simulate(
+        senders: usize,
+        unlimited: f64,
+        extra_delay: fn(u32) -> Duration,
+    ) -> Vec<(Duration, f64)> {
         let mut limits: Vec<_> = (0..senders).map(|_| QueueLimit::default()).collect();
         let mut now = Instant::now();
         let mut previous_delay = Duration::ZERO;
@@ -132,8 +146,12 @@ mod tests {
     #[test]
     fn several_senders_fill_the_link_but_not_its_queue() {
         for senders in [2, 3, 5] {
-            for (delay, total) in simulate(senders, 2.2 * BDP / senders as f64, |_| Duration::ZERO) {
-                assert!(delay < RTT * 2 / 3 && total >= BDP, "{senders} senders: {delay:?}, {total} bytes");
+            for (delay, total) in simulate(senders, 2.2 * BDP / senders as f64, |_| Duration::ZERO)
+            {
+                assert!(
+                    delay < RTT * 2 / 3 && total >= BDP,
+                    "{senders} senders: {delay:?}, {total} bytes"
+                );
             }
         }
     }
@@ -144,8 +162,13 @@ mod tests {
             let rounds = simulate(1, BDP, extra_delay);
             rounds.iter().map(|(_, total)| total / BDP).sum::<f64>() / rounds.len() as f64
         };
-        let after_a_queue =
-            |round: u32| if round >= 20 && round.is_multiple_of(4) { Duration::ZERO } else { RTT };
+        let after_a_queue = |round: u32| {
+            if round >= 20 && round.is_multiple_of(4) {
+                Duration::ZERO
+            } else {
+                RTT
+            }
+        };
         assert!(average(after_a_queue) > 0.99, "jitter");
         assert!(average(|_| RTT) > 0.9, "a queue that others keep full");
     }

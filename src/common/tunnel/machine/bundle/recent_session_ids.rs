@@ -46,7 +46,10 @@ mod tests {
         (0..count).for_each(|session| recent.insert(2 * session));
         assert!(recent.contains(0) && recent.was_never_inserted(1));
         recent.insert(2 * count);
-        assert!(!recent.contains(0) && !recent.was_never_inserted(0), "evicted");
+        assert!(
+            !recent.contains(0) && !recent.was_never_inserted(0),
+            "evicted"
+        );
         recent.insert(2 * count + 2);
         assert!(!recent.was_never_inserted(1), "below an evicted ID");
         assert!(recent.was_never_inserted(3) && recent.was_never_inserted(2 * count + 3));

@@ -12,12 +12,20 @@ const MS: Duration = Duration::from_millis(1);
 
 #[test]
 fn sender_never_exceeds_window() {
-    let config = Config { initial_window: 10_000, max_send_queue: 50_000, ..Config::default() };
+    let config = Config {
+        initial_window: 10_000,
+        max_send_queue: 50_000,
+        ..Config::default()
+    };
     let mut pair = MachinePair::with_configs(Config::default(), config);
     pair.open(1);
     let mut sent = pair.gateway.send(1, vec![1; 50_000]);
     pair.run_until_idle();
-    assert_eq!(pair.agent.budget.held_bytes(), 10_000, "the window and not a byte more");
+    assert_eq!(
+        pair.agent.budget.held_bytes(),
+        10_000,
+        "the window and not a byte more"
+    );
     let mut read = pair.agent.read(1, pair.now).len();
     while read < 200_000 {
         sent += pair.gateway.send(1, vec![1; 200_000 - sent]);
@@ -42,7 +50,10 @@ fn slow_reader_does_not_block_other_sessions() {
         moved += pair.gateway.read(2, pair.now).len();
     }
     assert!(moved > 20 << 20, "{moved}");
-    assert!(pair.gateway.budget.held_bytes() <= 252 << 10, "the stalled session holds its window at most");
+    assert!(
+        pair.gateway.budget.held_bytes() <= 252 << 10,
+        "the stalled session holds its window at most"
+    );
 }
 
 #[test]
@@ -62,7 +73,10 @@ fn blocked_writer_is_woken_when_queue_drains() {
     assert_eq!(pair.gateway.take_events(), []);
     pair.agent.read(1, pair.now);
     pair.run_until_idle();
-    assert_eq!(pair.gateway.take_events(), [TunnelEvent::Writable { session: 1 }]);
+    assert_eq!(
+        pair.gateway.take_events(),
+        [TunnelEvent::Writable { session: 1 }]
+    );
     assert!(pair.gateway.send(1, vec![0; 100_000]) > 0);
 }
 
@@ -79,7 +93,10 @@ fn writer_is_woken_when_backlog_is_sent() {
     assert_eq!(pair.gateway.take_events(), []);
     pair.agent.read(1, pair.now);
     pair.run_until_idle();
-    assert_eq!(pair.gateway.take_events(), [TunnelEvent::Writable { session: 1 }]);
+    assert_eq!(
+        pair.gateway.take_events(),
+        [TunnelEvent::Writable { session: 1 }]
+    );
     assert!(!pair.gateway.tunnel.has_backlog(1));
 }
 
@@ -91,7 +108,11 @@ fn small_write_is_sent_before_bulk_data() {
     pair.gateway.next_batch(pair.now);
     pair.gateway.send(5, &b"k"[..]);
     let frames = pair.gateway.next_batch(pair.now);
-    assert!(matches!(&frames[0], Frame::Data { session: 5, .. }), "{:?}", bytes_by_session(&frames));
+    assert!(
+        matches!(&frames[0], Frame::Data { session: 5, .. }),
+        "{:?}",
+        bytes_by_session(&frames)
+    );
 }
 
 #[test]
@@ -99,13 +120,20 @@ fn control_frames_are_sent_before_data() {
     let mut pair = MachinePair::new();
     pair.open(1);
     pair.gateway.send(1, vec![0; 128 << 10]);
-    pair.gateway.tunnel.open(2, OpenRequest::resource("db"), pair.now).unwrap();
+    pair.gateway
+        .tunnel
+        .open(2, OpenRequest::resource("db"), pair.now)
+        .unwrap();
     pair.inject_to_gateway(&Frame::Ping { nonce: 9 });
     let frames = pair.gateway.next_batch(pair.now);
     assert!(
         matches!(
             &frames[..3],
-            [Frame::Pong { nonce: 9, .. }, Frame::Open { session: 2, .. }, Frame::Data { .. }]
+            [
+                Frame::Pong { nonce: 9, .. },
+                Frame::Open { session: 2, .. },
+                Frame::Data { .. }
+            ]
         ),
         "{frames:?}"
     );
@@ -127,8 +155,14 @@ fn batch_payload_respects_size_limit() {
     let mut pair = MachinePair::new();
     pair.open(1);
     pair.gateway.send(1, vec![0; 200_000]);
-    let length = pair.gateway.tunnel.poll_transmit(pair.now, 100_000, &mut Vec::new());
-    assert!((100_000..100_100).contains(&length), "{length} bytes with the headers");
+    let length = pair
+        .gateway
+        .tunnel
+        .poll_transmit(pair.now, 100_000, &mut Vec::new());
+    assert!(
+        (100_000..100_100).contains(&length),
+        "{length} bytes with the headers"
+    );
 }
 
 #[test]
@@ -153,7 +187,10 @@ fn many_sparse_sessions_do_not_starve_the_bulk() {
 
 #[test]
 fn data_frames_respect_peer_max_frame() {
-    let config = Config { max_frame: 4096, ..Config::default() };
+    let config = Config {
+        max_frame: 4096,
+        ..Config::default()
+    };
     let mut pair = MachinePair::with_configs(Config::default(), config);
     pair.open(1);
     pair.gateway.send(1, vec![0; 20_000]);
@@ -170,20 +207,36 @@ fn delayed_credit_frees_retained_bytes() {
     pair.run_until_idle();
     pair.agent.read(1, pair.now);
     pair.run_until_idle();
-    assert_eq!(pair.gateway.budget.held_bytes(), 1000, "a quarter of the window was not read");
+    assert_eq!(
+        pair.gateway.budget.held_bytes(),
+        1000,
+        "a quarter of the window was not read"
+    );
     pair.advance_time(110 * MS);
-    assert_eq!((pair.gateway.budget.held_bytes(), pair.agent.budget.held_bytes()), (0, 0));
+    assert_eq!(
+        (
+            pair.gateway.budget.held_bytes(),
+            pair.agent.budget.held_bytes()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
 fn window_grows_to_cap_at_high_rtt() {
-    let config = || Config { max_window: 4 << 20, ..Config::default() };
+    let config = || Config {
+        max_window: 4 << 20,
+        ..Config::default()
+    };
     let mut pair = MachinePair::with_configs(config(), config());
     pair.latency = 25 * MS;
     // The first ping had no latency. Wait until that RTT sample has expired.
     pair.advance_time(70_000 * MS);
     assert!(pair.gateway.tunnel.rtt().unwrap() > 45 * MS);
-    pair.gateway.tunnel.open(1, OpenRequest::resource("db"), pair.now).unwrap();
+    pair.gateway
+        .tunnel
+        .open(1, OpenRequest::resource("db"), pair.now)
+        .unwrap();
     pair.advance_time(30 * MS);
     pair.agent.tunnel.accept(1);
     let mut largest = 0;
@@ -200,8 +253,18 @@ fn window_grows_to_cap_at_high_rtt() {
 
 #[test]
 fn budget_bounds_memory_when_peer_offers_huge_window() {
-    let greedy = Config { initial_window: u32::MAX, budget: 1 << 40, ..Config::default() };
-    let mut pair = MachinePair::with_configs(Config { budget: 300_000, ..Config::default() }, greedy);
+    let greedy = Config {
+        initial_window: u32::MAX,
+        budget: 1 << 40,
+        ..Config::default()
+    };
+    let mut pair = MachinePair::with_configs(
+        Config {
+            budget: 300_000,
+            ..Config::default()
+        },
+        greedy,
+    );
     pair.open(1);
     let mut sent = 0;
     for _ in 0..200 {
@@ -217,7 +280,10 @@ fn budget_bounds_memory_when_peer_offers_huge_window() {
 
 #[test]
 fn exhausted_budget_rejects_opens_until_freed() {
-    let config = Config { budget: 300_000, ..Config::default() };
+    let config = Config {
+        budget: 300_000,
+        ..Config::default()
+    };
     let mut pair = MachinePair::with_configs(Config::default(), config);
     pair.open(1);
     pair.open(2);
@@ -227,15 +293,30 @@ fn exhausted_budget_rejects_opens_until_freed() {
         pair.gateway.send(id, vec![0; 126 << 10]);
         pair.run_until_idle();
     }
-    pair.gateway.tunnel.open(3, OpenRequest::resource("db"), pair.now).unwrap();
+    pair.gateway
+        .tunnel
+        .open(3, OpenRequest::resource("db"), pair.now)
+        .unwrap();
     pair.run_until_idle();
     let events = pair.gateway.take_events();
     assert!(
-        matches!(events.last(), Some(TunnelEvent::Opened { result: OpenResult::Busy, .. })),
+        matches!(
+            events.last(),
+            Some(TunnelEvent::Opened {
+                result: OpenResult::Busy,
+                ..
+            })
+        ),
         "{events:?}"
     );
     pair.agent.read(1, pair.now);
-    pair.gateway.tunnel.open(4, OpenRequest::resource("db"), pair.now).unwrap();
+    pair.gateway
+        .tunnel
+        .open(4, OpenRequest::resource("db"), pair.now)
+        .unwrap();
     pair.run_until_idle();
-    assert!(matches!(pair.agent.take_events().last(), Some(TunnelEvent::Incoming { session: 4, .. })));
+    assert!(matches!(
+        pair.agent.take_events().last(),
+        Some(TunnelEvent::Incoming { session: 4, .. })
+    ));
 }

@@ -18,7 +18,10 @@ fn pings_keep_an_idle_tunnel_alive() {
     assert_eq!(pair.gateway.take_events(), []);
     assert_eq!(pair.agent.tunnel.liveness(), Liveness::Alive);
     let rtt = pair.gateway.tunnel.rtt().unwrap();
-    assert!(rtt > Duration::from_millis(35) && rtt <= Duration::from_millis(40), "{rtt:?}");
+    assert!(
+        rtt > Duration::from_millis(35) && rtt <= Duration::from_millis(40),
+        "{rtt:?}"
+    );
 }
 
 #[test]
@@ -40,8 +43,15 @@ fn silent_tunnel_turns_suspect_then_closes() {
         matches!(
             &events[..],
             [
-                TunnelEvent::Reset { reason: ResetReason::TunnelLost, .. },
-                TunnelEvent::Closed { reason: CloseReason::ConnectionLost, by_peer: false, .. }
+                TunnelEvent::Reset {
+                    reason: ResetReason::TunnelLost,
+                    ..
+                },
+                TunnelEvent::Closed {
+                    reason: CloseReason::ConnectionLost,
+                    by_peer: false,
+                    ..
+                }
             ]
         ),
         "{events:?}"
@@ -67,9 +77,19 @@ fn one_way_loss_sends_close_to_peer() {
     pair.agent.muted = true;
     pair.advance_time(9 * SECOND);
     let closed = |event: &TunnelEvent| {
-        matches!(event, TunnelEvent::Closed { reason: CloseReason::ConnectionLost, by_peer: true, .. })
+        matches!(
+            event,
+            TunnelEvent::Closed {
+                reason: CloseReason::ConnectionLost,
+                by_peer: true,
+                ..
+            }
+        )
     };
-    assert!(pair.agent.take_events().iter().any(closed), "the gateway's close frame reached the agent");
+    assert!(
+        pair.agent.take_events().iter().any(closed),
+        "the gateway's close frame reached the agent"
+    );
 }
 
 #[test]
@@ -81,7 +101,13 @@ fn tunnel_closes_after_hello_timeout() {
     pair.advance_time(SECOND / 5);
     let events = pair.gateway.take_events();
     assert!(
-        matches!(&events[..], [TunnelEvent::Closed { reason: CloseReason::ConnectionLost, .. }]),
+        matches!(
+            &events[..],
+            [TunnelEvent::Closed {
+                reason: CloseReason::ConnectionLost,
+                ..
+            }]
+        ),
         "{events:?}"
     );
 }
@@ -92,8 +118,20 @@ fn blocked_connection_queues_only_one_ping() {
     let mut now = pair.now;
     for _ in 0..20 {
         now += 2 * SECOND;
-        pair.gateway.tunnel.handle_frame(Frame::Pong { nonce: 0, clock_us: None }, now).unwrap();
+        pair.gateway
+            .tunnel
+            .handle_frame(
+                Frame::Pong {
+                    nonce: 0,
+                    clock_us: None,
+                },
+                now,
+            )
+            .unwrap();
         pair.gateway.tunnel.handle_timeout(now);
     }
-    assert!(matches!(&pair.gateway.next_batch(now)[..], [Frame::Ping { .. }]));
+    assert!(matches!(
+        &pair.gateway.next_batch(now)[..],
+        [Frame::Ping { .. }]
+    ));
 }

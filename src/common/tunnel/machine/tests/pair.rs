@@ -71,7 +71,9 @@ impl MachinePair {
         let now = self.now;
         let at = self.now + self.latency;
         let rewrite = self.rewrite;
-        let time_per_byte = self.bytes_per_second.map(|rate| Duration::from_secs(1) / rate);
+        let time_per_byte = self
+            .bytes_per_second
+            .map(|rate| Duration::from_secs(1) / rate);
         let mut moved = false;
         let mut transmit = |from: &mut PairEndpoint, to: &mut PairEndpoint| {
             let mut batch = Vec::new();
@@ -82,7 +84,8 @@ impl MachinePair {
             }
             for chunk in rewrite(batch) {
                 let queued_until = to.in_flight.back().map_or(at, |(last, _)| at.max(*last));
-                let arrival = time_per_byte.map_or(at, |time| queued_until + time * chunk.len() as u32);
+                let arrival =
+                    time_per_byte.map_or(at, |time| queued_until + time * chunk.len() as u32);
                 to.in_flight.push_back((arrival, chunk));
             }
         };
@@ -116,7 +119,9 @@ impl MachinePair {
             self.run_until_idle();
             let ends = [&self.gateway, &self.agent];
             let timers = ends.iter().filter_map(|end| end.tunnel.poll_timeout());
-            let arrivals = ends.iter().filter_map(|end| end.in_flight.front().map(|(at, _)| *at));
+            let arrivals = ends
+                .iter()
+                .filter_map(|end| end.in_flight.front().map(|(at, _)| *at));
             let next = timers.chain(arrivals).min().unwrap_or(end).min(end);
             if self.now >= end && next >= end {
                 return;
@@ -131,14 +136,21 @@ impl MachinePair {
 
     /// Opens session `id`, which the agent accepts.
     pub(super) fn open(&mut self, id: u64) {
-        self.gateway.tunnel.open(id, OpenRequest::resource("db"), self.now).unwrap();
+        self.gateway
+            .tunnel
+            .open(id, OpenRequest::resource("db"), self.now)
+            .unwrap();
         self.run_until_idle();
         self.agent.tunnel.accept(id);
         self.run_until_idle();
         assert!(
             matches!(self.agent.events.pop_front(), Some(TunnelEvent::Incoming { session, .. }) if session == id)
         );
-        let opened = TunnelEvent::Opened { session: id, result: OpenResult::Ok, detail: String::new() };
+        let opened = TunnelEvent::Opened {
+            session: id,
+            result: OpenResult::Ok,
+            detail: String::new(),
+        };
         assert_eq!(self.gateway.events.pop_front(), Some(opened));
     }
 
@@ -158,7 +170,15 @@ impl PairEndpoint {
         let tunnel = Tunnel::new(config, role, Hello::new(1, 1, 0), budget.clone(), now);
         let decoder = FrameDecoder::new();
         let in_flight = VecDeque::new();
-        Self { tunnel, budget, events: VecDeque::new(), violation: None, decoder, in_flight, muted: false }
+        Self {
+            tunnel,
+            budget,
+            events: VecDeque::new(),
+            violation: None,
+            decoder,
+            in_flight,
+            muted: false,
+        }
     }
 
     pub(super) fn inject(&mut self, frame: &Frame, now: Instant) {

@@ -73,7 +73,15 @@ impl TunnelSimulation {
         let streams = BTreeMap::new();
         let live = BTreeMap::new();
         let aborted = BTreeSet::new();
-        Self { seed, rng, pair, next_id: 1, streams, live, aborted }
+        Self {
+            seed,
+            rng,
+            pair,
+            next_id: 1,
+            streams,
+            live,
+            aborted,
+        }
     }
 
     fn step(&mut self) {
@@ -86,7 +94,9 @@ impl TunnelSimulation {
             81..90 => {
                 self.pair.exchange();
             }
-            _ => self.pair.advance_time(Duration::from_millis(self.rng.random_range(0..80))),
+            _ => self
+                .pair
+                .advance_time(Duration::from_millis(self.rng.random_range(0..80))),
         }
         self.process_events();
     }
@@ -94,7 +104,13 @@ impl TunnelSimulation {
     fn open(&mut self) {
         let id = self.next_id;
         self.next_id += self.rng.random_range(1..3);
-        if self.pair.gateway.tunnel.open(id, OpenRequest::resource("r"), self.pair.now).is_ok() {
+        if self
+            .pair
+            .gateway
+            .tunnel
+            .open(id, OpenRequest::resource("r"), self.pair.now)
+            .is_ok()
+        {
             self.live.entry(Side::Gateway).or_default().insert(id);
             for side in SIDES {
                 self.streams.insert((id, side), StreamModel::default());
@@ -103,25 +119,40 @@ impl TunnelSimulation {
     }
 
     fn write(&mut self) {
-        let Some((side, id)) = self.pick_session() else { return };
+        let Some((side, id)) = self.pick_session() else {
+            return;
+        };
         let stream = self.streams.get_mut(&(id, side)).unwrap();
         if stream.finished {
             return;
         }
-        let len = if self.rng.random_bool(0.3) { 30 } else { self.rng.random_range(1..30_000) };
+        let len = if self.rng.random_bool(0.3) {
+            30
+        } else {
+            self.rng.random_range(1..30_000)
+        };
         let mut bytes = pattern(id, side, stream.written, len);
-        stream.written += end(&mut self.pair, side).tunnel.send(id, &mut bytes).unwrap() as u64;
+        stream.written += end(&mut self.pair, side)
+            .tunnel
+            .send(id, &mut bytes)
+            .unwrap() as u64;
     }
 
     fn read_random(&mut self) {
-        let Some((side, id)) = self.pick_session() else { return };
+        let Some((side, id)) = self.pick_session() else {
+            return;
+        };
         let max = self.rng.random_range(1..30_000);
         self.read(side, id, max);
     }
 
     fn read(&mut self, side: Side, id: u64, max: usize) -> bool {
         let now = self.pair.now;
-        let writer = if side == Side::Gateway { Side::Agent } else { Side::Gateway };
+        let writer = if side == Side::Gateway {
+            Side::Agent
+        } else {
+            Side::Gateway
+        };
         let stream = self.streams.get_mut(&(id, writer)).unwrap();
         match end(&mut self.pair, side).tunnel.recv(id, max, now) {
             RecvOutcome::Bytes(bytes) => {
@@ -136,7 +167,11 @@ impl TunnelSimulation {
                 true
             }
             RecvOutcome::Finished => {
-                assert!(stream.finished && stream.read == stream.written, "seed {} session {id}", self.seed);
+                assert!(
+                    stream.finished && stream.read == stream.written,
+                    "seed {} session {id}",
+                    self.seed
+                );
                 stream.saw_eof = true;
                 false
             }
@@ -145,15 +180,21 @@ impl TunnelSimulation {
     }
 
     fn finish(&mut self) {
-        let Some((side, id)) = self.pick_session() else { return };
+        let Some((side, id)) = self.pick_session() else {
+            return;
+        };
         self.streams.get_mut(&(id, side)).unwrap().finished = true;
         end(&mut self.pair, side).tunnel.finish(id);
     }
 
     fn reset(&mut self) {
-        let Some((side, id)) = self.pick_session() else { return };
+        let Some((side, id)) = self.pick_session() else {
+            return;
+        };
         self.aborted.insert(id);
-        end(&mut self.pair, side).tunnel.reset(id, ResetReason::CallerDisconnected, "");
+        end(&mut self.pair, side)
+            .tunnel
+            .reset(id, ResetReason::CallerDisconnected, "");
     }
 
     /// Reacts to the events, and releases sessions that have ended.
@@ -166,26 +207,43 @@ impl TunnelSimulation {
                         self.live.entry(Side::Agent).or_default().insert(session);
                     }
                     TunnelEvent::Incoming { session, .. } => {
-                        self.pair.agent.tunnel.reject(session, OpenResult::Refused, "");
+                        self.pair
+                            .agent
+                            .tunnel
+                            .reject(session, OpenResult::Refused, "");
                     }
-                    TunnelEvent::Opened { session, result, .. } if result != OpenResult::Ok => {
-                        self.record_loss(side, session)
-                    }
+                    TunnelEvent::Opened {
+                        session, result, ..
+                    } if result != OpenResult::Ok => self.record_loss(side, session),
                     TunnelEvent::Reset { session, .. } => self.record_loss(side, session),
-                    TunnelEvent::Closed { detail, .. } => panic!("seed {}: closed: {detail}", self.seed),
+                    TunnelEvent::Closed { detail, .. } => {
+                        panic!("seed {}: closed: {detail}", self.seed)
+                    }
                     _ => {}
                 }
             }
             let now = self.pair.now;
             let ended = |id: &u64| {
                 let (ours, theirs) = match side {
-                    Side::Gateway => (&self.streams[&(*id, side)], &self.streams[&(*id, Side::Agent)]),
-                    Side::Agent => (&self.streams[&(*id, side)], &self.streams[&(*id, Side::Gateway)]),
+                    Side::Gateway => (
+                        &self.streams[&(*id, side)],
+                        &self.streams[&(*id, Side::Agent)],
+                    ),
+                    Side::Agent => (
+                        &self.streams[&(*id, side)],
+                        &self.streams[&(*id, Side::Gateway)],
+                    ),
                 };
                 ours.finished && theirs.saw_eof
             };
-            let done: Vec<u64> =
-                self.live.get(&side).into_iter().flatten().copied().filter(|id| ended(id)).collect();
+            let done: Vec<u64> = self
+                .live
+                .get(&side)
+                .into_iter()
+                .flatten()
+                .copied()
+                .filter(|id| ended(id))
+                .collect();
             for id in done {
                 end(&mut self.pair, side).tunnel.release(id, now);
                 self.live.entry(side).or_default().remove(&id);
@@ -219,7 +277,11 @@ impl TunnelSimulation {
         self.pair.advance_time(Duration::from_millis(300));
         for ((id, side), stream) in &self.streams {
             if !self.aborted.contains(id) {
-                assert_eq!(stream.read, stream.written, "seed {} session {id} {side:?}", self.seed);
+                assert_eq!(
+                    stream.read, stream.written,
+                    "seed {} session {id} {side:?}",
+                    self.seed
+                );
                 assert!(stream.saw_eof, "seed {} session {id} {side:?}", self.seed);
             }
         }
@@ -254,5 +316,7 @@ fn end(pair: &mut MachinePair, side: Side) -> &mut PairEndpoint {
 /// detected.
 fn pattern(id: u64, side: Side, offset: u64, len: usize) -> Bytes {
     let start = id.wrapping_mul(7919) + u64::from(side == Side::Agent) * 13;
-    (offset..offset + len as u64).map(|at| ((at.wrapping_mul(31) >> 3) ^ at ^ start) as u8).collect()
+    (offset..offset + len as u64)
+        .map(|at| ((at.wrapping_mul(31) >> 3) ^ at ^ start) as u8)
+        .collect()
 }

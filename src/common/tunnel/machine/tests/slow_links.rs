@@ -20,7 +20,10 @@ fn connect(bytes_per_second: u32, sessions: u64) -> MachinePair {
     pair.bytes_per_second = Some(bytes_per_second);
     pair.advance_time(Duration::from_secs(1));
     for id in 1..=sessions {
-        pair.gateway.tunnel.open(id, OpenRequest::resource("db"), pair.now).unwrap();
+        pair.gateway
+            .tunnel
+            .open(id, OpenRequest::resource("db"), pair.now)
+            .unwrap();
     }
     pair.advance_time(Duration::from_secs(1));
     (1..=sessions).for_each(|id| pair.agent.tunnel.accept(id));
@@ -50,19 +53,30 @@ fn session_opens_while_transfers_fill_the_link() {
             for _ in 0..10 {
                 transfer(&mut pair, 16);
             }
-            pair.gateway.tunnel.open(id, OpenRequest::resource("db"), pair.now).unwrap();
+            pair.gateway
+                .tunnel
+                .open(id, OpenRequest::resource("db"), pair.now)
+                .unwrap();
             let result = loop {
                 transfer(&mut pair, 16);
                 pair.agent.tunnel.accept(id);
-                let opened = pair.gateway.take_events().into_iter().find_map(|event| match event {
-                    TunnelEvent::Opened { result, .. } => Some(result),
-                    _ => None,
-                });
+                let opened = pair
+                    .gateway
+                    .take_events()
+                    .into_iter()
+                    .find_map(|event| match event {
+                        TunnelEvent::Opened { result, .. } => Some(result),
+                        _ => None,
+                    });
                 if let Some(result) = opened {
                     break result;
                 }
             };
-            assert_eq!(result, OpenResult::Ok, "{bytes_per_second} bytes per second");
+            assert_eq!(
+                result,
+                OpenResult::Ok,
+                "{bytes_per_second} bytes per second"
+            );
         }
     }
 }
@@ -74,6 +88,9 @@ fn limit_leaves_the_link_busy() {
         let mut transfer_for = |steps| (0..steps).map(|_| transfer(&mut pair, 16)).sum::<usize>();
         transfer_for(150);
         let rate = transfer_for(500) as f64 / (STEP * 500).as_secs_f64();
-        assert!(rate > 0.9 * f64::from(bytes_per_second), "{rate} of {bytes_per_second} bytes per second");
+        assert!(
+            rate > 0.9 * f64::from(bytes_per_second),
+            "{rate} of {bytes_per_second} bytes per second"
+        );
     }
 }

@@ -107,7 +107,9 @@ fn recv_step() -> impl Strategy<Value = RecvStep> {
 pub(super) fn pattern(from: u64, len: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static STREAM: LazyLock<Bytes> = LazyLock::new(|| {
-        let bytes: Bytes = (0..PERIOD).map(|at| (at ^ (at >> 8).wrapping_mul(31)) as u8).collect();
+        let bytes: Bytes = (0..PERIOD)
+            .map(|at| (at ^ (at >> 8).wrapping_mul(31)) as u8)
+            .collect();
         bytes.repeat(6).into()
     });
     let start = from as usize % PERIOD;

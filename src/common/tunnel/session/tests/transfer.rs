@@ -138,23 +138,29 @@ impl TransferModel {
         match *step {
             TransferStep::Push(_) if self.sender.is_send_finished() => {}
             TransferStep::Push(len) => {
-                let count = self.sender.push(&mut pattern(self.written, len), QUEUE_LIMIT);
+                let count = self
+                    .sender
+                    .push(&mut pattern(self.written, len), QUEUE_LIMIT);
                 self.written += count as u64;
             }
             TransferStep::Transmit(max) => {
                 let (offset, bytes) = take_sendable(&mut self.sender, max);
                 if !bytes.is_empty() {
-                    self.frames.push_back(InFlightFrame::Data(offset, bytes.into()));
+                    self.frames
+                        .push_back(InFlightFrame::Data(offset, bytes.into()));
                 }
                 if self.sender.fin_sendable() {
-                    self.frames.push_back(InFlightFrame::Fin(self.sender.next_fin()));
+                    self.frames
+                        .push_back(InFlightFrame::Fin(self.sender.next_fin()));
                 }
             }
             TransferStep::Deliver => match self.frames.pop_front() {
                 Some(InFlightFrame::Data(at, bytes)) => {
                     prop_assert_eq!(self.receiver.handle_data(at, bytes), Ok(()))
                 }
-                Some(InFlightFrame::Fin(at)) => prop_assert_eq!(self.receiver.handle_fin(at), Ok(())),
+                Some(InFlightFrame::Fin(at)) => {
+                    prop_assert_eq!(self.receiver.handle_fin(at), Ok(()))
+                }
                 None => {}
             },
             TransferStep::Take(max) => {
@@ -166,7 +172,8 @@ impl TransferModel {
             TransferStep::Credit { after_ms, rtt_ms } => {
                 self.now += Duration::from_millis(after_ms);
                 let rtt = Some(Duration::from_millis(rtt_ms));
-                self.credits.push_back(self.receiver.next_credit(self.now, rtt, MAX_WINDOW));
+                self.credits
+                    .push_back(self.receiver.next_credit(self.now, rtt, MAX_WINDOW));
             }
             TransferStep::DeliverCredit => {
                 if let Some((consumed, window)) = self.credits.pop_front() {
@@ -195,9 +202,16 @@ impl TransferModel {
         let grown = self.receiver_budget.window_growth();
         let fresh = Budget::new(RECEIVER_BUDGET);
         self.receiver.move_to_budget(fresh.clone());
-        let taken = if self.under_pressure { RECEIVER_BUDGET } else { 0 };
+        let taken = if self.under_pressure {
+            RECEIVER_BUDGET
+        } else {
+            0
+        };
         prop_assert_eq!(
-            (self.receiver_budget.held_bytes(), self.receiver_budget.window_growth()),
+            (
+                self.receiver_budget.held_bytes(),
+                self.receiver_budget.window_growth()
+            ),
             (taken, 0)
         );
         fresh.charge(taken);
@@ -218,11 +232,15 @@ impl TransferModel {
             self.step(&TransferStep::Deliver)?;
             self.step(&TransferStep::Take(usize::MAX))?;
             if self.receiver.credit_due() == CreditDue::Now {
-                self.step(&TransferStep::Credit { after_ms: 1, rtt_ms: 20 })?;
+                self.step(&TransferStep::Credit {
+                    after_ms: 1,
+                    rtt_ms: 20,
+                })?;
             }
             self.step(&TransferStep::DeliverCredit)?;
             let idle = self.frames.is_empty() && self.credits.is_empty();
-            if idle && self.receiver.is_read_to_end() && self.receiver.credit_due() == CreditDue::No {
+            if idle && self.receiver.is_read_to_end() && self.receiver.credit_due() == CreditDue::No
+            {
                 return Ok(());
             }
         }

@@ -31,13 +31,22 @@ pub(super) fn find_by_scoped_name<T: ScopedRecord>(
         id == text || name == text || Some(name) == qualified
     });
     if found.len() > 1 {
-        let names = found.iter().map(T::id_and_name).map(|(id, name)| format!("{name} ({id})"));
-        return Err(Problem::ambiguous(T::KIND, text, &names.collect::<Vec<_>>()));
+        let names = found
+            .iter()
+            .map(T::id_and_name)
+            .map(|(id, name)| format!("{name} ({id})"));
+        return Err(Problem::ambiguous(
+            T::KIND,
+            text,
+            &names.collect::<Vec<_>>(),
+        ));
     }
     found.pop().ok_or_else(|| {
         let names = others.iter().map(|record| record.id_and_name().1);
-        let suggestions: Vec<_> =
-            names.filter(|name| name.ends_with(&suffix)).take(MAX_SUGGESTIONS).collect();
+        let suggestions: Vec<_> = names
+            .filter(|name| name.ends_with(&suffix))
+            .take(MAX_SUGGESTIONS)
+            .collect();
         let mut problem = Problem::not_found(T::KIND, text);
         if !suggestions.is_empty() {
             problem.message += &format!("; did you mean `{}`?", suggestions.join("` or `"));

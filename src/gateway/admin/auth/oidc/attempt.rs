@@ -27,14 +27,23 @@ pub(super) struct SignInAttempt {
 
 impl SignInAttempt {
     pub(super) fn new() -> Self {
-        Self { seed: bearer_secret::generate_secret(), page: String::new() }
+        Self {
+            seed: bearer_secret::generate_secret(),
+            page: String::new(),
+        }
     }
 
     /// Sets the page to return to. A page that is too long loses its query, or else is ignored.
     pub(super) fn returning_to(self, page: &str) -> Self {
         let path = page.split('?').next().unwrap_or_default();
-        let page = [page, path].into_iter().find(|page| page.len() <= MAX_PAGE_BYTES).unwrap_or_default();
-        Self { page: page.to_owned(), ..self }
+        let page = [page, path]
+            .into_iter()
+            .find(|page| page.len() <= MAX_PAGE_BYTES)
+            .unwrap_or_default();
+        Self {
+            page: page.to_owned(),
+            ..self
+        }
     }
 
     pub(super) fn page(&self) -> &str {
@@ -44,9 +53,13 @@ impl SignInAttempt {
     /// Reads the browser's attempts from its cookies, oldest first (RFC 6265, section 5.4).
     pub(super) fn from_cookies(headers: &HeaderMap) -> Vec<Self> {
         // Other cookies in the same header need not be ASCII.
-        let cookies =
-            headers.get_all(COOKIE).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-        cookies.filter_map(|cookie| Self::parse_cookie(std::str::from_utf8(cookie).ok()?)).collect()
+        let cookies = headers
+            .get_all(COOKIE)
+            .iter()
+            .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
+        cookies
+            .filter_map(|cookie| Self::parse_cookie(std::str::from_utf8(cookie).ok()?))
+            .collect()
     }
 
     fn parse_cookie(cookie: &str) -> Option<Self> {
@@ -54,21 +67,35 @@ impl SignInAttempt {
         let (seed, page) = value.split_once('.')?;
         let page = String::from_utf8(URL_SAFE_NO_PAD.decode(page).ok()?).ok()?;
         let is_seed = seed.starts_with(bearer_secret::PREFIX) && seed.len() <= MAX_SEED_BYTES;
-        is_seed.then(|| Self { seed: seed.to_owned(), page })
+        is_seed.then(|| Self {
+            seed: seed.to_owned(),
+            page,
+        })
     }
 
     /// Returns the `Set-Cookie` values that store this attempt, and that delete the browser's oldest attempts
     /// if it has too many.
     pub(super) fn start_cookie_values(&self, headers: &HeaderMap) -> Vec<String> {
         let earlier = Self::from_cookies(headers);
-        let evicted = earlier.iter().rev().skip(MAX_ATTEMPTS - 1).take(MAX_ATTEMPTS);
-        evicted.map(Self::clear_cookie_value).chain([self.set_cookie_value()]).collect()
+        let evicted = earlier
+            .iter()
+            .rev()
+            .skip(MAX_ATTEMPTS - 1)
+            .take(MAX_ATTEMPTS);
+        evicted
+            .map(Self::clear_cookie_value)
+            .chain([self.set_cookie_value()])
+            .collect()
     }
 
     pub(super) fn set_cookie_value(&self) -> String {
         let max_age = ATTEMPT_LIFETIME.as_secs();
         let page = URL_SAFE_NO_PAD.encode(&self.page);
-        format!("{}={}.{page}; Max-Age={max_age}; {COOKIE_ATTRIBUTES}", self.cookie_name(), self.seed)
+        format!(
+            "{}={}.{page}; Max-Age={max_age}; {COOKIE_ATTRIBUTES}",
+            self.cookie_name(),
+            self.seed
+        )
     }
 
     pub(super) fn clear_cookie_value(&self) -> String {
@@ -104,7 +131,10 @@ impl SignInAttempt {
 
     /// Derives a value, such as the nonce, by hashing this sign-in attempt's random seed with `purpose`.
     fn derive_value(&self, purpose: &str) -> String {
-        URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(&format!("{purpose} {}", self.seed)))
+        URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(&format!(
+            "{purpose} {}",
+            self.seed
+        )))
     }
 }
 
@@ -115,35 +145,56 @@ mod tests {
     use super::*;
 
     fn cookie_header(attempts: &[SignInAttempt]) -> HeaderMap {
-        let cookies: Vec<_> =
-            attempts.iter().map(|one| one.set_cookie_value().split(';').next().unwrap().to_owned()).collect();
+        let cookies: Vec<_> = attempts
+            .iter()
+            .map(|one| one.set_cookie_value().split(';').next().unwrap().to_owned())
+            .collect();
         let value = format!("city=Köln; {COOKIE_PREFIX}x=; {}", cookies.join("; "));
         HeaderMap::from_iter([(COOKIE, HeaderValue::from_bytes(value.as_bytes()).unwrap())])
     }
 
     #[test]
     fn attempt_is_bound_to_its_cookie() {
-        let attempts = [SignInAttempt::new().returning_to("sessions?search=a;b"), SignInAttempt::new()];
+        let attempts = [
+            SignInAttempt::new().returning_to("sessions?search=a;b"),
+            SignInAttempt::new(),
+        ];
         let [ours, theirs] = &attempts;
         assert_ne!(ours.cookie_name(), theirs.cookie_name());
         let restored = SignInAttempt::from_cookies(&cookie_header(&attempts));
-        assert_eq!(restored.iter().map(SignInAttempt::page).collect::<Vec<_>>(), ["sessions?search=a;b", ""]);
+        assert_eq!(
+            restored.iter().map(SignInAttempt::page).collect::<Vec<_>>(),
+            ["sessions?search=a;b", ""]
+        );
         let restored = &restored[0];
         assert!(
             restored.matches_state(&ours.state())
                 && !restored.matches_state(&theirs.state())
                 && !restored.matches_state("")
         );
-        assert_eq!((restored.nonce(), restored.pkce_verifier()), (ours.nonce(), ours.pkce_verifier()));
-        let all = [ours.state(), ours.nonce(), ours.pkce_verifier(), ours.pkce_challenge()];
-        assert!(all.iter().enumerate().all(|(index, one)| one.len() == 43 && !all[..index].contains(one)));
+        assert_eq!(
+            (restored.nonce(), restored.pkce_verifier()),
+            (ours.nonce(), ours.pkce_verifier())
+        );
+        let all = [
+            ours.state(),
+            ours.nonce(),
+            ours.pkce_verifier(),
+            ours.pkce_challenge(),
+        ];
+        assert!(
+            all.iter()
+                .enumerate()
+                .all(|(index, one)| one.len() == 43 && !all[..index].contains(one))
+        );
     }
 
     #[test]
     fn cookies_are_bounded_in_number_and_size() {
         let longest = "x".repeat(MAX_PAGE_BYTES);
-        let attempts: Vec<_> =
-            (0..MAX_ATTEMPTS).map(|_| SignInAttempt::new().returning_to(&longest)).collect();
+        let attempts: Vec<_> = (0..MAX_ATTEMPTS)
+            .map(|_| SignInAttempt::new().returning_to(&longest))
+            .collect();
         let next = SignInAttempt::new();
         let headers = cookie_header(&attempts);
         assert!(headers[COOKIE].len() < 8_000);
@@ -151,8 +202,21 @@ mod tests {
             next.start_cookie_values(&headers),
             [attempts[0].clear_cookie_value(), next.set_cookie_value()]
         );
-        assert_eq!(next.start_cookie_values(&cookie_header(&attempts[1..])), [next.set_cookie_value()]);
-        assert_eq!(SignInAttempt::new().returning_to(&format!("audit?{longest}")).page(), "audit");
-        assert_eq!(SignInAttempt::new().returning_to(&format!("x{longest}")).page(), "");
+        assert_eq!(
+            next.start_cookie_values(&cookie_header(&attempts[1..])),
+            [next.set_cookie_value()]
+        );
+        assert_eq!(
+            SignInAttempt::new()
+                .returning_to(&format!("audit?{longest}"))
+                .page(),
+            "audit"
+        );
+        assert_eq!(
+            SignInAttempt::new()
+                .returning_to(&format!("x{longest}"))
+                .page(),
+            ""
+        );
     }
 }

@@ -25,18 +25,41 @@ impl SsoIdentity {
     pub(super) fn from_claims(claims: &Claims, config: &OidcConfig) -> Option<Self> {
         let subject = string_claim(claims, "sub")?;
         let email = string_claim(claims, "email").filter(|_| !is_unverified(claims, "email"));
-        let name = email.or_else(|| string_claim(claims, "preferred_username")).unwrap_or(subject);
-        let name = name.chars().filter(|c| !c.is_control() && !c.is_whitespace());
-        let name = format!("{}:{}", config.issuer_host(), name.take(MAX_NAME_CHARS).collect::<String>());
+        let name = email
+            .or_else(|| string_claim(claims, "preferred_username"))
+            .unwrap_or(subject);
+        let name = name
+            .chars()
+            .filter(|c| !c.is_control() && !c.is_whitespace());
+        let name = format!(
+            "{}:{}",
+            config.issuer_host(),
+            name.take(MAX_NAME_CHARS).collect::<String>()
+        );
         let hash = bearer_secret::hash_secret(&format!("{}\n{subject}", config.issuer));
-        let number = hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
-        Some(Self { id: UserId::from_random(number), name })
+        let number = hash
+            .iter()
+            .take(8)
+            .fold(0, |number, byte| number << 8 | u64::from(*byte));
+        Some(Self {
+            id: UserId::from_random(number),
+            name,
+        })
     }
 
-    pub(super) fn to_user_record(&self, role: UserRole, scope: Scope, token: UserToken) -> UserRecord {
+    pub(super) fn to_user_record(
+        &self,
+        role: UserRole,
+        scope: Scope,
+        token: UserToken,
+    ) -> UserRecord {
         UserRecord {
             id: self.id,
-            name: self.id.to_string().parse().expect("a user ID is always a valid name"),
+            name: self
+                .id
+                .to_string()
+                .parse()
+                .expect("a user ID is always a valid name"),
             sso_name: Some(self.name.clone()),
             role,
             scope,
@@ -52,7 +75,8 @@ impl SsoIdentity {
 pub(super) fn find_role_rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
     rules.iter().find(|rule| {
         !is_unverified(claims, &rule.claim)
-            && find_claim(claims, &rule.claim).is_some_and(|found| claim_matches(found, &rule.value))
+            && find_claim(claims, &rule.claim)
+                .is_some_and(|found| claim_matches(found, &rule.value))
     })
 }
 
@@ -60,7 +84,9 @@ pub(super) fn find_role_rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Opti
 /// unverified stays unverified.
 pub(super) fn merge_userinfo(claims: &mut Claims, userinfo: Claims) {
     for (name, value) in userinfo {
-        if !claims.contains_key(&name) || name.ends_with(VERIFIED_SUFFIX) && !claim_matches(&value, "true") {
+        if !claims.contains_key(&name)
+            || name.ends_with(VERIFIED_SUFFIX) && !claim_matches(&value, "true")
+        {
             claims.insert(name, value);
         }
     }
@@ -69,7 +95,9 @@ pub(super) fn merge_userinfo(claims: &mut Claims, userinfo: Claims) {
 /// Whether the provider marks a claim as unverified, meaning that the user may have chosen it. Some providers
 /// send the flag as a string.
 fn is_unverified(claims: &Claims, name: &str) -> bool {
-    claims.get(&format!("{name}{VERIFIED_SUFFIX}")).is_some_and(|flag| !claim_matches(flag, "true"))
+    claims
+        .get(&format!("{name}{VERIFIED_SUFFIX}"))
+        .is_some_and(|flag| !claim_matches(flag, "true"))
 }
 
 /// Finds a claim by name, or by a dotted path such as `realm_access.roles`.
@@ -127,11 +155,21 @@ mod tests {
                 json!({ "groups": "not-admins", "realm_access": { "roles": ["ops"] } }),
                 Some(UserRole::Operator),
             ),
-            (json!({ "https://a.example/team": "site" }), Some(UserRole::Viewer)),
-            (json!({ "groups": ["Admins", ["admins"]], "realm_access": "ops" }), None),
+            (
+                json!({ "https://a.example/team": "site" }),
+                Some(UserRole::Viewer),
+            ),
+            (
+                json!({ "groups": ["Admins", ["admins"]], "realm_access": "ops" }),
+                None,
+            ),
             (json!({}), None),
         ] {
-            assert_eq!(find_role_rule(&claims(json.clone()), &rules).map(|rule| rule.role), role, "{json}");
+            assert_eq!(
+                find_role_rule(&claims(json.clone()), &rules).map(|rule| rule.role),
+                role,
+                "{json}"
+            );
         }
     }
 
@@ -147,17 +185,43 @@ mod tests {
         }];
         for (id_token, userinfo, is_trusted) in [
             (json!({ "email": email }), json!({}), true),
-            (json!({ "email": email, "email_verified": true }), json!({ "email": "x@y" }), true),
-            (json!({}), json!({ "email": email, "email_verified": "true" }), true),
-            (json!({ "email": email, "email_verified": false }), json!({ "email_verified": true }), false),
-            (json!({ "email": email, "email_verified": "false" }), json!({}), false),
-            (json!({ "email_verified": true }), json!({ "email": email, "email_verified": false }), false),
+            (
+                json!({ "email": email, "email_verified": true }),
+                json!({ "email": "x@y" }),
+                true,
+            ),
+            (
+                json!({}),
+                json!({ "email": email, "email_verified": "true" }),
+                true,
+            ),
+            (
+                json!({ "email": email, "email_verified": false }),
+                json!({ "email_verified": true }),
+                false,
+            ),
+            (
+                json!({ "email": email, "email_verified": "false" }),
+                json!({}),
+                false,
+            ),
+            (
+                json!({ "email_verified": true }),
+                json!({ "email": email, "email_verified": false }),
+                false,
+            ),
         ] {
             let mut merged = claims(id_token);
             merged.insert("sub".into(), json!("7"));
             merge_userinfo(&mut merged, claims(userinfo));
-            assert_eq!(find_role_rule(&merged, &rules).is_some(), is_trusted, "{merged:?}");
-            let name = SsoIdentity::from_claims(&merged, &test_config()).unwrap().name;
+            assert_eq!(
+                find_role_rule(&merged, &rules).is_some(),
+                is_trusted,
+                "{merged:?}"
+            );
+            let name = SsoIdentity::from_claims(&merged, &test_config())
+                .unwrap()
+                .name;
             assert_eq!(name.ends_with(email), is_trusted, "{merged:?}");
         }
     }
@@ -172,10 +236,21 @@ mod tests {
             json!({ "sub": "7", "email": "x@y", "email_verified": false, "preferred_username": "a\n b" }),
         );
         let renamed = renamed.unwrap();
-        assert_eq!((renamed.id, renamed.name.as_str()), (ann.id, "login.example:ab"));
+        assert_eq!(
+            (renamed.id, renamed.name.as_str()),
+            (ann.id, "login.example:ab")
+        );
         assert_ne!(identity(json!({ "sub": "8" })).unwrap().id, ann.id);
         assert_eq!(identity(json!({ "email": "ann@example.com" })), None);
-        let token = UserToken { hash: [0; 32], created_s: 0, expires_s: Some(1) };
-        assert_eq!(ann.to_user_record(UserRole::Viewer, Scope::All, token).label(), ann.name);
+        let token = UserToken {
+            hash: [0; 32],
+            created_s: 0,
+            expires_s: Some(1),
+        };
+        assert_eq!(
+            ann.to_user_record(UserRole::Viewer, Scope::All, token)
+                .label(),
+            ann.name
+        );
     }
 }

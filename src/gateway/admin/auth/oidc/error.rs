@@ -18,7 +18,9 @@ pub(super) enum SignInError {
     Request(#[from] ProviderRequestError),
     #[error("request to the identity provider timed out; try again")]
     Timeout,
-    #[error("the identity provider reports its issuer as `{0}`; `oidc.issuer` must match it exactly")]
+    #[error(
+        "the identity provider reports its issuer as `{0}`; `oidc.issuer` must match it exactly"
+    )]
     IssuerMismatch(String),
     #[error("the identity provider's discovery document is invalid; check `oidc.issuer`")]
     InvalidDiscovery,
@@ -61,7 +63,8 @@ impl SignInError {
     pub(super) fn public_message(&self) -> String {
         match self {
             Self::Request(ProviderRequestError::Proxy(_)) => {
-                "request to the identity provider failed; see the gateway's log for details".to_owned()
+                "request to the identity provider failed; see the gateway's log for details"
+                    .to_owned()
             }
             _ => self.to_string(),
         }

@@ -73,20 +73,34 @@ impl ExchangeQueue {
         remote_addr: SocketAddr,
     ) -> Result<ExchangePermit, SignInError> {
         let mut ticket = self.waiting.admit(remote_addr.ip());
-        let connection = self.connections.lock().get_or_insert(remote_addr, Semaphore::new(1));
+        let connection = self
+            .connections
+            .lock()
+            .get_or_insert(remote_addr, Semaphore::new(1));
         let source = client_source_address(remote_addr.ip());
-        let address = self.addresses.lock().get_or_insert(source, Semaphore::new(MAX_EXCHANGES_PER_ADDRESS));
+        let address = self
+            .addresses
+            .lock()
+            .get_or_insert(source, Semaphore::new(MAX_EXCHANGES_PER_ADDRESS));
         let permits = async {
             let connection = connection.acquire_owned().await.ok()?;
             let address = address.acquire_owned().await.ok()?;
-            Some(Arc::new([connection, address, self.global.clone().acquire_owned().await.ok()?]))
+            Some(Arc::new([
+                connection,
+                address,
+                self.global.clone().acquire_owned().await.ok()?,
+            ]))
         };
         let permits = tokio::select! {
             permits = timeout(WAIT_TIMEOUT, permits) => permits.ok().flatten(),
             () = ticket.evicted() => None,
         };
         let permits = permits.ok_or(SignInError::Overloaded)?;
-        if !self.used_attempts.lock().admit(attempt.state(), Instant::now()) {
+        if !self
+            .used_attempts
+            .lock()
+            .admit(attempt.state(), Instant::now())
+        {
             return Err(SignInError::InvalidState);
         }
         let held = permits.clone();
@@ -118,7 +132,11 @@ mod tests {
             let queue = queue.clone();
             let exchanges = exchanges.clone();
             tokio::spawn(async move {
-                if queue.acquire(&SignInAttempt::new(), remote_addr).await.is_ok() {
+                if queue
+                    .acquire(&SignInAttempt::new(), remote_addr)
+                    .await
+                    .is_ok()
+                {
                     exchanges.fetch_add(1, SeqCst);
                 }
             });
@@ -131,7 +149,10 @@ mod tests {
     async fn flood_delays_other_connection_by_one_turn_per_flooding_connection() {
         let queue = Arc::new(ExchangeQueue::new());
         let exchanges = flood(&queue, (0..5_000).map(|n| client(1, n % 50))).await;
-        queue.acquire(&SignInAttempt::new(), client(1, 50)).await.unwrap();
+        queue
+            .acquire(&SignInAttempt::new(), client(1, 50))
+            .await
+            .unwrap();
         assert!(exchanges.load(SeqCst) <= 50 + MAX_EXCHANGES_PER_ADDRESS);
     }
 
@@ -139,7 +160,10 @@ mod tests {
     async fn flood_does_not_delay_other_address() {
         let queue = Arc::new(ExchangeQueue::new());
         let exchanges = flood(&queue, (0..5_000).map(|port| client(1, port))).await;
-        queue.acquire(&SignInAttempt::new(), client(2, 1)).await.unwrap();
+        queue
+            .acquire(&SignInAttempt::new(), client(2, 1))
+            .await
+            .unwrap();
         assert_eq!(exchanges.load(SeqCst), MAX_EXCHANGES_PER_ADDRESS);
     }
 
@@ -156,9 +180,19 @@ mod tests {
     async fn interrupted_wait_does_not_use_the_attempt() {
         let queue = ExchangeQueue::new();
         let attempt = SignInAttempt::new();
-        let running = queue.acquire(&SignInAttempt::new(), client(1, 1)).await.unwrap();
-        assert!(timeout(WAIT_TIMEOUT / 2, queue.acquire(&attempt, client(1, 1))).await.is_err());
-        assert!(matches!(queue.acquire(&attempt, client(1, 1)).await, Err(SignInError::Overloaded)));
+        let running = queue
+            .acquire(&SignInAttempt::new(), client(1, 1))
+            .await
+            .unwrap();
+        assert!(
+            timeout(WAIT_TIMEOUT / 2, queue.acquire(&attempt, client(1, 1)))
+                .await
+                .is_err()
+        );
+        assert!(matches!(
+            queue.acquire(&attempt, client(1, 1)).await,
+            Err(SignInError::Overloaded)
+        ));
         drop(running);
         queue.acquire(&attempt, client(1, 1)).await.unwrap();
     }
@@ -168,6 +202,9 @@ mod tests {
         let queue = ExchangeQueue::new();
         let attempt = SignInAttempt::new();
         queue.acquire(&attempt, client(1, 1)).await.unwrap();
-        assert!(matches!(queue.acquire(&attempt, client(1, 2)).await, Err(SignInError::InvalidState)));
+        assert!(matches!(
+            queue.acquire(&attempt, client(1, 2)).await,
+            Err(SignInError::InvalidState)
+        ));
     }
 }

@@ -60,13 +60,18 @@ struct DiscoveryDocument {
 
 impl OidcClient {
     pub(super) fn new(config: OidcConfig) -> Self {
-        Self { config, metadata: Mutex::default() }
+        Self {
+            config,
+            metadata: Mutex::default(),
+        }
     }
 
     /// Checks that the client secret is readable and that discovery succeeds.
     pub(super) async fn check_config(&self) -> Result<(), SignInError> {
         self.read_client_secret().await?;
-        self.with_timeout(self.metadata(METADATA_TTL)).await.map(drop)
+        self.with_timeout(self.metadata(METADATA_TTL))
+            .await
+            .map(drop)
     }
 
     /// Builds the URL of the authorization request (OpenID Connect Core 1.0, section 3.1.2.1).
@@ -87,7 +92,11 @@ impl OidcClient {
             .append_pair("nonce", &attempt.nonce())
             .append_pair("code_challenge", &attempt.pkce_challenge())
             .append_pair("code_challenge_method", "S256");
-        Ok(format!("{endpoint}{}{}", if endpoint.contains('?') { '&' } else { '?' }, query.finish()))
+        Ok(format!(
+            "{endpoint}{}{}",
+            if endpoint.contains('?') { '&' } else { '?' },
+            query.finish()
+        ))
     }
 
     /// Exchanges `code` for an ID token, verifies it and returns the user's claims.
@@ -99,7 +108,9 @@ impl OidcClient {
     ) -> Result<Claims, SignInError> {
         self.with_timeout(async {
             let metadata = self.metadata(METADATA_TTL).await?;
-            let tokens = self.exchange_code(&metadata.endpoints, code, attempt, redirect_uri).await?;
+            let tokens = self
+                .exchange_code(&metadata.endpoints, code, attempt, redirect_uri)
+                .await?;
             let id_token = tokens["id_token"].as_str().ok_or(IdTokenError::Malformed)?;
             let nonce = attempt.nonce();
             let expected = ExpectedClaims {
@@ -107,12 +118,18 @@ impl OidcClient {
                 client_id: &self.config.client_id,
                 nonce: &nonce,
             };
-            let mut checked = metadata.keys.validate(id_token, expected, SystemTime::now());
+            let mut checked = metadata
+                .keys
+                .validate(id_token, expected, SystemTime::now());
             if checked == Err(IdTokenError::UnknownKey) {
                 let metadata = self.metadata(MIN_KEY_REFRESH_INTERVAL).await?;
-                checked = metadata.keys.validate(id_token, expected, SystemTime::now());
+                checked = metadata
+                    .keys
+                    .validate(id_token, expected, SystemTime::now());
             }
-            Ok(self.add_userinfo_claims(&metadata.endpoints, checked?, &tokens).await)
+            Ok(self
+                .add_userinfo_claims(&metadata.endpoints, checked?, &tokens)
+                .await)
         })
         .await
     }
@@ -121,28 +138,44 @@ impl OidcClient {
         &self,
         future: impl Future<Output = Result<T, SignInError>>,
     ) -> Result<T, SignInError> {
-        timeout(PROVIDER_TIMEOUT, future).await.unwrap_or(Err(SignInError::Timeout))
+        timeout(PROVIDER_TIMEOUT, future)
+            .await
+            .unwrap_or(Err(SignInError::Timeout))
     }
 
     /// Returns the provider's metadata, fetching it if the cached copy is older than `max_age`.
     async fn metadata(&self, max_age: Duration) -> Result<Arc<ProviderMetadata>, SignInError> {
         let mut metadata = self.metadata.lock().await;
-        if let Some(metadata) = metadata.as_ref().filter(|metadata| metadata.fetched_at.elapsed() < max_age) {
+        if let Some(metadata) = metadata
+            .as_ref()
+            .filter(|metadata| metadata.fetched_at.elapsed() < max_age)
+        {
             return Ok(metadata.clone());
         }
         let issuer = &self.config.issuer;
-        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let url = format!(
+            "{}/.well-known/openid-configuration",
+            issuer.trim_end_matches('/')
+        );
         let json = fetch_json(&self.config, ProviderRequest::get(&url)).await?;
-        let endpoints = DiscoveryDocument::deserialize(json).map_err(|_| SignInError::InvalidDiscovery)?;
+        let endpoints =
+            DiscoveryDocument::deserialize(json).map_err(|_| SignInError::InvalidDiscovery)?;
         if endpoints.issuer != *issuer {
-            return Err(SignInError::IssuerMismatch(super::provider_request::sanitize(&endpoints.issuer)));
+            return Err(SignInError::IssuerMismatch(
+                super::provider_request::sanitize(&endpoints.issuer),
+            ));
         }
         if !endpoints.authorization_endpoint.starts_with("https://") {
             return Err(SignInError::InvalidDiscovery);
         }
-        let keys =
-            Jwks::from_json(&fetch_json(&self.config, ProviderRequest::get(&endpoints.jwks_uri)).await?);
-        let fresh = Arc::new(ProviderMetadata { fetched_at: Instant::now(), endpoints, keys });
+        let keys = Jwks::from_json(
+            &fetch_json(&self.config, ProviderRequest::get(&endpoints.jwks_uri)).await?,
+        );
+        let fresh = Arc::new(ProviderMetadata {
+            fetched_at: Instant::now(),
+            endpoints,
+            keys,
+        });
         *metadata = Some(fresh.clone());
         Ok(fresh)
     }
@@ -156,7 +189,8 @@ impl OidcClient {
         redirect_uri: &str,
     ) -> Result<Value, SignInError> {
         let secret = self.read_client_secret().await?;
-        let request = self.build_token_request(endpoints, secret.as_deref(), code, attempt, redirect_uri);
+        let request =
+            self.build_token_request(endpoints, secret.as_deref(), code, attempt, redirect_uri);
         let (status, json) = send(&self.config, request).await?;
         if status == StatusCode::OK {
             return Ok(json);
@@ -183,7 +217,8 @@ impl OidcClient {
             .append_pair("redirect_uri", redirect_uri)
             .append_pair("code_verifier", &attempt.pkce_verifier());
         let methods = &endpoints.token_endpoint_auth_methods_supported;
-        let use_basic_auth = methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
+        let use_basic_auth =
+            methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
         let mut authorization = None;
         match secret {
             Some(secret) if use_basic_auth => {
@@ -192,13 +227,18 @@ impl OidcClient {
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
             Some(secret) => {
-                form.append_pair("client_id", client_id).append_pair("client_secret", secret);
+                form.append_pair("client_id", client_id)
+                    .append_pair("client_secret", secret);
             }
             None => {
                 form.append_pair("client_id", client_id);
             }
         }
-        ProviderRequest { url: &endpoints.token_endpoint, form: Some(form.finish()), authorization }
+        ProviderRequest {
+            url: &endpoints.token_endpoint,
+            form: Some(form.finish()),
+            authorization,
+        }
     }
 
     /// Adds claims from the userinfo endpoint, since some providers omit names and groups from the ID token.
@@ -208,17 +248,27 @@ impl OidcClient {
         mut claims: Claims,
         tokens: &Value,
     ) -> Claims {
-        let has_names = ["email", "preferred_username"].iter().any(|name| claims.contains_key(*name));
-        let has_all =
-            self.config.roles.iter().all(|rule| claim_mapping::find_claim(&claims, &rule.claim).is_some());
-        let (Some(url), Some(token)) = (&endpoints.userinfo_endpoint, tokens["access_token"].as_str()) else {
+        let has_names = ["email", "preferred_username"]
+            .iter()
+            .any(|name| claims.contains_key(*name));
+        let has_all = self
+            .config
+            .roles
+            .iter()
+            .all(|rule| claim_mapping::find_claim(&claims, &rule.claim).is_some());
+        let (Some(url), Some(token)) = (
+            &endpoints.userinfo_endpoint,
+            tokens["access_token"].as_str(),
+        ) else {
             return claims;
         };
         if has_names && has_all {
             return claims;
         }
-        let request =
-            ProviderRequest { authorization: Some(format!("Bearer {token}")), ..ProviderRequest::get(url) };
+        let request = ProviderRequest {
+            authorization: Some(format!("Bearer {token}")),
+            ..ProviderRequest::get(url)
+        };
         let userinfo = match fetch_json(&self.config, request).await {
             Ok(Value::Object(userinfo)) => userinfo,
             Ok(_) => return claims,
@@ -235,9 +285,13 @@ impl OidcClient {
     }
 
     async fn read_client_secret(&self) -> Result<Option<String>, SignInError> {
-        let Some(path) = &self.config.client_secret_file else { return Ok(None) };
-        let content =
-            tokio::fs::read(path).await.and_then(text_file::decode).map_err(|_| SignInError::SecretFile)?;
+        let Some(path) = &self.config.client_secret_file else {
+            return Ok(None);
+        };
+        let content = tokio::fs::read(path)
+            .await
+            .and_then(text_file::decode)
+            .map_err(|_| SignInError::SecretFile)?;
         Ok(Some(content.trim_end_matches(['\r', '\n']).to_owned()))
     }
 }
@@ -266,12 +320,24 @@ mod tests {
             (request.form.unwrap(), request.authorization)
         };
         let (form, header) = build(Some("a&b"), &["client_secret_post", "client_secret_basic"]);
-        assert_eq!(header, Some(format!("Basic {}", STANDARD.encode("warren:a%26b"))));
-        assert!(!form.contains("a%26b") && form.contains("&code_verifier="), "{form}");
+        assert_eq!(
+            header,
+            Some(format!("Basic {}", STANDARD.encode("warren:a%26b")))
+        );
+        assert!(
+            !form.contains("a%26b") && form.contains("&code_verifier="),
+            "{form}"
+        );
         assert_eq!(build(Some("a&b"), &[]).1, header);
         let (form, header) = build(Some("a&b"), &["client_secret_post"]);
-        assert!(form.ends_with("&client_id=warren&client_secret=a%26b") && header.is_none(), "{form}");
+        assert!(
+            form.ends_with("&client_id=warren&client_secret=a%26b") && header.is_none(),
+            "{form}"
+        );
         let (form, header) = build(None, &["client_secret_basic", "none"]);
-        assert!(form.ends_with("&client_id=warren") && header.is_none(), "{form}");
+        assert!(
+            form.ends_with("&client_id=warren") && header.is_none(),
+            "{form}"
+        );
     }
 }

@@ -59,7 +59,11 @@ pub(super) struct ProviderRequest<'a> {
 
 impl<'a> ProviderRequest<'a> {
     pub(super) const fn get(url: &'a str) -> Self {
-        Self { url, form: None, authorization: None }
+        Self {
+            url,
+            form: None,
+            authorization: None,
+        }
     }
 }
 
@@ -70,10 +74,20 @@ pub(super) async fn send(
 ) -> Result<(StatusCode, Value), ProviderRequestError> {
     let invalid = || ProviderRequestError::InvalidUrl(sanitize(provider_request.url));
     let uri: Uri = provider_request.url.parse().map_err(|_| invalid())?;
-    let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(invalid)?;
+    let authority = uri
+        .authority()
+        .filter(|_| uri.scheme_str() == Some("https"))
+        .ok_or_else(invalid)?;
     let at = authority.to_string();
-    let method = if provider_request.form.is_some() { Method::POST } else { Method::GET };
-    let mut request = Request::builder().method(method).uri(uri).header(ACCEPT, "application/json");
+    let method = if provider_request.form.is_some() {
+        Method::POST
+    } else {
+        Method::GET
+    };
+    let mut request = Request::builder()
+        .method(method)
+        .uri(uri)
+        .header(ACCEPT, "application/json");
     if provider_request.form.is_some() {
         request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
     }
@@ -109,5 +123,9 @@ pub(super) async fn fetch_json(
 /// Makes untrusted text safe to display: one line of limited length, without control characters.
 pub(super) fn sanitize(text: &str) -> String {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    words.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect()
+    words
+        .chars()
+        .filter(|c| !c.is_control())
+        .take(MAX_MESSAGE_CHARS)
+        .collect()
 }

@@ -28,11 +28,17 @@ pub(super) fn test_config() -> OidcConfig {
 /// Nothing listens at the issuer, so every exchange that is attempted ends with status 502.
 fn test_router(gateway: &TestGateway) -> Router {
     let config = GatewayConfig {
-        oidc: Some(OidcConfig { issuer: "https://127.0.0.1:1".into(), ..test_config() }),
+        oidc: Some(OidcConfig {
+            issuer: "https://127.0.0.1:1".into(),
+            ..test_config()
+        }),
         public_url: Some("https://gateway.example".parse().unwrap()),
         ..GatewayConfig::clone(&gateway.context.config)
     };
-    router(&ApiState::new(AdminContext { config: Arc::new(config), ..gateway.context.clone() }))
+    router(&ApiState::new(AdminContext {
+        config: Arc::new(config),
+        ..gateway.context.clone()
+    }))
 }
 
 fn callback_request(attempt: &SignInAttempt, state: &str, port: u16) -> Request<Body> {
@@ -53,10 +59,17 @@ async fn only_callback_with_matching_state_clears_cookie() {
     let gateway = TestGateway::new().await;
     let router = test_router(&gateway);
     let attempt = SignInAttempt::new();
-    let forged = router.clone().oneshot(callback_request(&attempt, "guess", 1)).await.unwrap();
+    let forged = router
+        .clone()
+        .oneshot(callback_request(&attempt, "guess", 1))
+        .await
+        .unwrap();
     assert_eq!(forged.status(), StatusCode::BAD_REQUEST);
     assert!(!forged.headers().contains_key(SET_COOKIE));
-    let genuine = router.oneshot(callback_request(&attempt, &attempt.state(), 1)).await.unwrap();
+    let genuine = router
+        .oneshot(callback_request(&attempt, &attempt.state(), 1))
+        .await
+        .unwrap();
     assert_eq!(genuine.headers()[SET_COOKIE], attempt.clear_cookie_value());
 }
 
@@ -66,7 +79,9 @@ async fn invalid_codes_do_not_stop_exchanges_from_the_same_address() {
     let router = test_router(&gateway);
     let callbacks = (1..=60).map(|port| {
         let attempt = SignInAttempt::new();
-        router.clone().oneshot(callback_request(&attempt, &attempt.state(), port))
+        router
+            .clone()
+            .oneshot(callback_request(&attempt, &attempt.state(), port))
     });
     for response in join_all(callbacks).await {
         assert_eq!(response.unwrap().status(), StatusCode::BAD_GATEWAY);
@@ -78,12 +93,25 @@ fn proxy_address_is_logged_but_not_shown() {
     let server = || "login.example:443".to_owned();
     let proxy = || "http://proxy.corp:3128".to_owned();
     for error in [
-        HttpError::ConnectViaProxy { server: server(), proxy: proxy(), cause: "refused".to_owned() },
-        HttpError::ProxyAuth { server: server(), proxy: proxy() },
-        HttpError::ProxyCredentials { proxy: proxy(), failure: ProxyFailure::Unreachable },
+        HttpError::ConnectViaProxy {
+            server: server(),
+            proxy: proxy(),
+            cause: "refused".to_owned(),
+        },
+        HttpError::ProxyAuth {
+            server: server(),
+            proxy: proxy(),
+        },
+        HttpError::ProxyCredentials {
+            proxy: proxy(),
+            failure: ProxyFailure::Unreachable,
+        },
     ] {
         let error = SignInError::Request(error.into());
-        assert!(error.http_status().is_server_error() && error.to_string().contains("proxy.corp"), "{error}");
+        assert!(
+            error.http_status().is_server_error() && error.to_string().contains("proxy.corp"),
+            "{error}"
+        );
         assert!(!error.public_message().contains("proxy"), "{error}");
     }
 }

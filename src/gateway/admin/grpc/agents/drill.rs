@@ -34,29 +34,41 @@ pub(crate) async fn run_drill(
     is_forwarded: bool,
     params: DrillAgentRequest,
 ) -> Result<DrillAgentResponse, Problem> {
-    let seconds =
-        validate::duration_seconds("duration", params.duration, MAX_DRILL_DURATION)?.unwrap_or_default();
+    let seconds = validate::duration_seconds("duration", params.duration, MAX_DRILL_DURATION)?
+        .unwrap_or_default();
     let (agent, group) = find_unrevoked_agent(api, &params.agent).await?;
     let registry = &api.context.registry;
     let mut had_tunnel = registry.is_agent_connected(group.id, agent.id);
     if seconds == 0 {
         registry.drills().end_drill(group.id, agent.id);
     } else {
-        let mode = if params.disconnect { DrillMode::Disconnect } else { DrillMode::Drain };
+        let mode = if params.disconnect {
+            DrillMode::Disconnect
+        } else {
+            DrillMode::Drain
+        };
         let duration = Duration::from_secs(seconds);
         ensure_sessions_can_resume(api, mode, duration)?;
         if had_tunnel {
             ensure_failover_exists(api, &group, &agent).await?;
         }
-        registry.drills().begin_drill(group.id, agent.id, mode, duration).map_err(|other| {
-            let message = format!("a drill is already running on agent {other}; wait for it to finish");
-            Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
-        })?;
+        registry
+            .drills()
+            .begin_drill(group.id, agent.id, mode, duration)
+            .map_err(|other| {
+                let message =
+                    format!("a drill is already running on agent {other}; wait for it to finish");
+                Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
+            })?;
     }
-    let request = DrillAgentRequest { agent: agent.id.to_string(), ..params };
+    let request = DrillAgentRequest {
+        agent: agent.id.to_string(),
+        ..params
+    };
     let failures = match &fanout {
         Some(fanout) => {
-            let on_response = |_, response: DrillAgentResponse| had_tunnel |= response.was_connected;
+            let on_response =
+                |_, response: DrillAgentResponse| had_tunnel |= response.was_connected;
             api.query_all_peers(fanout, &request, on_response).await?
         }
         None => Default::default(),
@@ -64,21 +76,39 @@ pub(crate) async fn run_drill(
     if !had_tunnel && !is_forwarded && seconds > 0 {
         registry.drills().end_drill(group.id, agent.id);
         if let Some(fanout) = &fanout {
-            let cancel = DrillAgentRequest { duration: None, ..request };
-            api.query_all_peers(fanout, &cancel, |_, DrillAgentResponse { .. }| {}).await?;
+            let cancel = DrillAgentRequest {
+                duration: None,
+                ..request
+            };
+            api.query_all_peers(fanout, &cancel, |_, DrillAgentResponse { .. }| {})
+                .await?;
         }
         return Err(not_connected_error(&agent, failures));
     }
-    let failures = failures.into_iter().map(|(gateway, failure)| UnreachableGateway {
-        gateway: gateway.to_string(),
-        message: failure.message,
-    });
-    Ok(DrillAgentResponse { unreachable: failures.collect(), was_connected: had_tunnel })
+    let failures = failures
+        .into_iter()
+        .map(|(gateway, failure)| UnreachableGateway {
+            gateway: gateway.to_string(),
+            message: failure.message,
+        });
+    Ok(DrillAgentResponse {
+        unreachable: failures.collect(),
+        was_connected: had_tunnel,
+    })
 }
 
 /// Rejects a disconnect that would outlast the resume timeout of the agent's open sessions.
-fn ensure_sessions_can_resume(api: &ScopedApi, mode: DrillMode, duration: Duration) -> Result<(), Problem> {
-    let max_duration = api.context.config.tunnel.resume_timeout.saturating_sub(RECONNECT_MARGIN);
+fn ensure_sessions_can_resume(
+    api: &ScopedApi,
+    mode: DrillMode,
+    duration: Duration,
+) -> Result<(), Problem> {
+    let max_duration = api
+        .context
+        .config
+        .tunnel
+        .resume_timeout
+        .saturating_sub(RECONNECT_MARGIN);
     if mode == DrillMode::Drain || duration <= max_duration {
         return Ok(());
     }
@@ -86,7 +116,11 @@ fn ensure_sessions_can_resume(api: &ScopedApi, mode: DrillMode, duration: Durati
         "open sessions would fail if an agent were disconnected for more than {}s; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
         max_duration.as_secs()
     );
-    Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))
+    Err(Problem::new(
+        Code::FailedPrecondition,
+        "active_sessions",
+        message,
+    ))
 }
 
 /// Rejects a drill that would make any resource unreachable.
@@ -103,22 +137,42 @@ async fn ensure_failover_exists(
             agent.id,
             overview.agent_status(agent).json_name()
         );
-        return Err(Problem::new(Code::FailedPrecondition, "not_serving", message));
+        return Err(Problem::new(
+            Code::FailedPrecondition,
+            "not_serving",
+            message,
+        ));
     }
-    let reject = |message| Err(Problem::new(Code::FailedPrecondition, "no_failover_agent", message));
-    let other_agents = overview.agents.iter().map(|other| other.id).filter(|id| *id != agent.id);
-    let other_agents: Vec<_> = other_agents.filter(|id| overview.accepts_sessions(*id)).collect();
+    let reject = |message| {
+        Err(Problem::new(
+            Code::FailedPrecondition,
+            "no_failover_agent",
+            message,
+        ))
+    };
+    let other_agents = overview
+        .agents
+        .iter()
+        .map(|other| other.id)
+        .filter(|id| *id != agent.id);
+    let other_agents: Vec<_> = other_agents
+        .filter(|id| overview.accepts_sessions(*id))
+        .collect();
     if other_agents.is_empty() {
         return reject(format!(
             "cannot run a drill on agent `{name}` ({}) because it is the only available agent in its group",
             agent.id
         ));
     }
-    let Some(view) = overview.snapshot() else { return Ok(()) };
-    let can_reach =
-        |id, resource| view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down;
+    let Some(view) = overview.snapshot() else {
+        return Ok(());
+    };
+    let can_reach = |id, resource| {
+        view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down
+    };
     let stranded = view.resources.keys().find(|resource| {
-        can_reach(agent.id, resource) && !other_agents.iter().any(|other| can_reach(*other, resource))
+        can_reach(agent.id, resource)
+            && !other_agents.iter().any(|other| can_reach(*other, resource))
     });
     match stranded {
         Some(resource) => reject(format!(
@@ -132,7 +186,9 @@ async fn ensure_failover_exists(
 /// The error for a drill on an agent that no gateway reported as connected. A peer gateway's rejection, if
 /// there is one, becomes the reason.
 fn not_connected_error(agent: &AgentRecord, failures: PeerFailures) -> Problem {
-    let rejection = failures.into_iter().find_map(|(gateway, failure)| Some((gateway, failure.reason?)));
+    let rejection = failures
+        .into_iter()
+        .find_map(|(gateway, failure)| Some((gateway, failure.reason?)));
     let (reason, cause) = match rejection {
         Some((gateway, reason)) => {
             let cause = format!("gateway {gateway} rejected the request ({reason})");
@@ -143,6 +199,9 @@ fn not_connected_error(agent: &AgentRecord, failures: PeerFailures) -> Problem {
     Problem::new(
         Code::FailedPrecondition,
         reason,
-        format!("cannot run a drill on agent `{}` ({}) because {cause}", agent.name, agent.id),
+        format!(
+            "cannot run a drill on agent `{}` ({}) because {cause}",
+            agent.name, agent.id
+        ),
     )
 }

@@ -29,11 +29,17 @@ pub(super) async fn list_agents(
         "" => (api.store.groups().await?, api.store.agents().await?),
         text => {
             let group = api.find_group(text).await?;
-            let agents = api.store.checked_for_group(&group)?.agents().list_in_group(group.id).await?;
+            let agents = api
+                .store
+                .checked_for_group(&group)?
+                .agents()
+                .list_in_group(group.id)
+                .await?;
             (vec![group], agents.into())
         }
     };
-    api.retain_customer_groups(&mut groups, &request.customer).await?;
+    api.retain_customer_groups(&mut groups, &request.customer)
+        .await?;
     let listed: BTreeSet<_> = groups.iter().map(|group| group.id).collect();
     let is_match = |agent: &&AgentRecord| {
         listed.contains(&agent.group)
@@ -48,19 +54,48 @@ pub(super) async fn list_agents(
     let matching: BTreeSet<_> = matching.into_iter().map(|agent| agent.id).collect();
     let after = pagination::decode_page_token(&request.page_token)?;
     let groups = select_page_groups(groups, &counts, &after, request.page_size);
-    let remote_groups =
-        groups.iter().filter(|group| api.is_served_by_peer(group.id)).map(GroupRecord::label).collect();
-    let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };
+    let remote_groups = groups
+        .iter()
+        .filter(|group| api.is_served_by_peer(group.id))
+        .map(GroupRecord::label)
+        .collect();
+    let mut list = ListAgentsResponse {
+        total_size: counts.values().sum(),
+        ..Default::default()
+    };
     for overview in api.build_overviews(groups, &all_agents).await {
-        list.agents.extend(overview.agents.iter().map(|agent| agent_to_proto(api, &overview, agent)));
+        list.agents.extend(
+            overview
+                .agents
+                .iter()
+                .map(|agent| agent_to_proto(api, &overview, agent)),
+        );
     }
-    let unpaged = ListAgentsRequest { group: request.group.clone(), ..Default::default() };
-    api.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list).await;
-    list.agents.retain(|agent| agent.id.parse().is_ok_and(|id: AgentId| matching.contains(&id)));
-    list.next_page_token =
-        pagination::paginate(&mut list.agents, request.page_size, &request.page_token, |agent| {
-            format!("{}/{}/{}", group_label_sort_key(&agent.group), agent.name, agent.id)
-        })?;
+    let unpaged = ListAgentsRequest {
+        group: request.group.clone(),
+        ..Default::default()
+    };
+    api.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list)
+        .await;
+    list.agents.retain(|agent| {
+        agent
+            .id
+            .parse()
+            .is_ok_and(|id: AgentId| matching.contains(&id))
+    });
+    list.next_page_token = pagination::paginate(
+        &mut list.agents,
+        request.page_size,
+        &request.page_token,
+        |agent| {
+            format!(
+                "{}/{}/{}",
+                group_label_sort_key(&agent.group),
+                agent.name,
+                agent.id
+            )
+        },
+    )?;
     Ok(list)
 }
 
@@ -73,12 +108,16 @@ fn select_page_groups(
     page_size: u32,
 ) -> Vec<GroupRecord> {
     // Keyed by the prefix that the sort keys of the group's agents share.
-    let sorted: BTreeMap<_, _> =
-        groups.into_iter().map(|group| (pagination::group_sort_key(&group) + "/", group)).collect();
+    let sorted: BTreeMap<_, _> = groups
+        .into_iter()
+        .map(|group| (pagination::group_sort_key(&group) + "/", group))
+        .collect();
     let mut selected = Vec::new();
     let mut agents = 0;
     for (prefix, group) in sorted {
-        let Some(count) = counts.get(&group.id) else { continue };
+        let Some(count) = counts.get(&group.id) else {
+            continue;
+        };
         if after.starts_with(&prefix) {
             // The previous page may have used up this group, so its agents are not counted.
             selected.push(group);

@@ -17,20 +17,34 @@ pub(crate) async fn fetch_agent_log(
     params: GetAgentLogRequest,
 ) -> Result<AgentLog, Problem> {
     let agent = api.find_agent(&params.agent).await?;
-    let limit = if params.limit == 0 { DEFAULT_LINES } else { params.limit.min(MAX_LINES) };
-    let request = LogRequest { after: params.after_line, limit, verbose: params.debug };
-    let response = runtime::fetch_agent_log(&api.context.registry, agent.group, agent.id, request).await;
+    let limit = if params.limit == 0 {
+        DEFAULT_LINES
+    } else {
+        params.limit.min(MAX_LINES)
+    };
+    let request = LogRequest {
+        after: params.after_line,
+        limit,
+        verbose: params.debug,
+    };
+    let response =
+        runtime::fetch_agent_log(&api.context.registry, agent.group, agent.id, request).await;
     let Some(response) = response else {
         let message = format!("agent `{}` is not connected to this gateway", agent.name);
         return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
     };
     let response = response.map_err(|status| match status.code() {
-        Code::PermissionDenied => {
-            Problem::new(Code::PermissionDenied, "remote_logs_disabled", status.message())
-        }
+        Code::PermissionDenied => Problem::new(
+            Code::PermissionDenied,
+            "remote_logs_disabled",
+            status.message(),
+        ),
         _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
     })?;
     let lines = response.lines.iter().take(limit as usize);
     let lines = lines.map(|line| truncate(line, MAX_LINE_BYTES).into_owned());
-    Ok(AgentLog { lines: lines.collect(), last_line: response.last })
+    Ok(AgentLog {
+        lines: lines.collect(),
+        last_line: response.last,
+    })
 }

@@ -108,25 +108,41 @@ impl SetupDocument {
                 return Self::default();
             }
         }
-        let by_source = values.iter().map(|value| (value.source.as_str(), value)).collect();
-        let values = &ExternalValues { by_source, resolved_bytes: Cell::new(0) };
+        let by_source = values
+            .iter()
+            .map(|value| (value.source.as_str(), value))
+            .collect();
+        let values = &ExternalValues {
+            by_source,
+            resolved_bytes: Cell::new(0),
+        };
         let mut root = SectionReader::root(tree, problems);
         let customers = read_customers(&mut root);
         let groups = root.section("groups").entries().into_iter();
-        let groups = groups.filter_map(|(name, value)| read_group(&name, value, values, problems)).collect();
+        let groups = groups
+            .filter_map(|(name, value)| read_group(&name, value, values, problems))
+            .collect();
         let callers = root.section("callers").entries().into_iter();
-        let callers =
-            callers.filter_map(|(name, value)| read_caller(&name, value, values, problems)).collect();
+        let callers = callers
+            .filter_map(|(name, value)| read_caller(&name, value, values, problems))
+            .collect();
         root.finish();
-        Self { customers, groups, callers }
+        Self {
+            customers,
+            groups,
+            callers,
+        }
     }
 }
 
 impl ExternalValues<'_> {
     /// Counts one use of `value`, and returns whether the total is within the limit.
     fn try_charge(&self, value: &ExternalValue) -> bool {
-        self.resolved_bytes
-            .set(self.resolved_bytes.get().saturating_add(value.value.len() + value.error.len()));
+        self.resolved_bytes.set(
+            self.resolved_bytes
+                .get()
+                .saturating_add(value.value.len() + value.error.len()),
+        );
         self.resolved_bytes.get() <= MAX_RESOLVED_BYTES
     }
 }
@@ -139,17 +155,29 @@ impl DeclaredMetadata {
         let external_id = fields.string("external_id");
         let labels = fields.take("labels").map(|value| {
             let entries =
-                SectionReader::at_path(fields.path_of("labels"), value, fields.problems()).entries();
+                SectionReader::at_path(fields.path_of("labels"), value, fields.problems())
+                    .entries();
             let read = |(key, value): (String, Value)| {
-                let text = fields.expect_string(&fields.path_of(&format!("labels.{key}")), value)?;
+                let text =
+                    fields.expect_string(&fields.path_of(&format!("labels.{key}")), value)?;
                 Some((key, text))
             };
-            entries.into_iter().filter_map(read).collect::<BTreeMap<_, _>>()
+            entries
+                .into_iter()
+                .filter_map(read)
+                .collect::<BTreeMap<_, _>>()
         });
-        let update =
-            MetadataUpdate::new(display_name.as_deref(), external_id.as_deref(), labels.iter().flatten());
+        let update = MetadataUpdate::new(
+            display_name.as_deref(),
+            external_id.as_deref(),
+            labels.iter().flatten(),
+        );
         match update.to_metadata() {
-            Ok(valid) => Self { display_name, external_id, labels: labels.map(|_| valid.labels) },
+            Ok(valid) => Self {
+                display_name,
+                external_id,
+                labels: labels.map(|_| valid.labels),
+            },
             Err(error) => {
                 fields.report(&error.field, error.message);
                 Self::default()
@@ -159,7 +187,11 @@ impl DeclaredMetadata {
 
     /// Returns `current` with the declared values. With `prune`, the others are removed.
     pub(super) fn apply_to(&self, current: &Metadata, prune: bool) -> Metadata {
-        let kept = if prune { Metadata::default() } else { current.clone() };
+        let kept = if prune {
+            Metadata::default()
+        } else {
+            current.clone()
+        };
         Metadata {
             display_name: self.display_name.clone().unwrap_or(kept.display_name),
             external_id: self.external_id.clone().unwrap_or(kept.external_id),
@@ -171,8 +203,15 @@ impl DeclaredMetadata {
 /// Reads `customers`, which is a list of names or a mapping from names to metadata.
 fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
     if !root.has_mapping("customers") {
-        let names = root.list_with_paths::<Name>("customers").into_iter().flatten();
-        let declare = |(path, name)| DeclaredCustomer { path, name, metadata: DeclaredMetadata::default() };
+        let names = root
+            .list_with_paths::<Name>("customers")
+            .into_iter()
+            .flatten();
+        let declare = |(path, name)| DeclaredCustomer {
+            path,
+            name,
+            metadata: DeclaredMetadata::default(),
+        };
         return names.map(declare).collect();
     }
     let problems = root.problems();
@@ -181,10 +220,21 @@ fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
         let mut fields = SectionReader::at_path(path.clone(), value, problems);
         let metadata = DeclaredMetadata::read(&mut fields);
         fields.finish();
-        let name = name.parse::<Name>().map_err(|error| problems.report(&path, error)).ok()?;
-        Some(DeclaredCustomer { path, name, metadata })
+        let name = name
+            .parse::<Name>()
+            .map_err(|error| problems.report(&path, error))
+            .ok()?;
+        Some(DeclaredCustomer {
+            path,
+            name,
+            metadata,
+        })
     };
-    root.section("customers").entries().into_iter().filter_map(read).collect()
+    root.section("customers")
+        .entries()
+        .into_iter()
+        .filter_map(read)
+        .collect()
 }
 
 fn read_group(
@@ -197,8 +247,14 @@ fn read_group(
     let mut config = value.as_object().cloned().unwrap_or_default();
     // The gateway keeps these keys, so they are not part of the group's config.
     let is_metadata = |key: &str| DeclaredMetadata::KEYS.contains(&key);
-    config.retain(|key, _| !is_metadata(key) && key != "service_accounts" && key != "expected_agents");
-    let resources = config.get_mut("resources").and_then(Value::as_object_mut).into_iter().flatten();
+    config.retain(|key, _| {
+        !is_metadata(key) && key != "service_accounts" && key != "expected_agents"
+    });
+    let resources = config
+        .get_mut("resources")
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flatten();
     for resource in resources.filter_map(|(_, resource)| resource.as_object_mut()) {
         resource.retain(|key, _| !is_metadata(key));
     }
@@ -234,7 +290,10 @@ fn read_group(
         resource_metadata.extend(name.parse::<Name>().ok().map(|name| (name, declared)));
     };
     let listen = GroupDocument::read_with(fields, &mut read_metadata).listen;
-    let name = name.parse::<ScopedName>().map_err(|error| problems.report(&path, error)).ok()?;
+    let name = name
+        .parse::<ScopedName>()
+        .map_err(|error| problems.report(&path, error))
+        .ok()?;
     Some(DeclaredGroup {
         path,
         name,
@@ -267,29 +326,48 @@ fn read_service_account(
     });
     let audience = audience.unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned());
     let allow_relay = fields.boolean("allow_relay").unwrap_or_default();
-    let cluster = match (fields.string("cluster").as_deref(), issuer, fields.take("keys")) {
+    let cluster = match (
+        fields.string("cluster").as_deref(),
+        issuer,
+        fields.take("keys"),
+    ) {
         (Some("local"), None, None) => Some(None),
         (None, Some(issuer), Some(keys)) => {
             read_keys(&fields, &keys, values).map(|keys| Some(RemoteCluster { issuer, keys }))
         }
         _ => {
-            fields.report("cluster", "expected either `cluster: local`, or both `issuer` and `keys`");
+            fields.report(
+                "cluster",
+                "expected either `cluster: local`, or both `issuer` and `keys`",
+            );
             None
         }
     };
     fields.finish();
     let account = format!("{}/{}", namespace?, name?);
-    Some(ServiceAccountRule { account, audience, cluster: cluster?, allow_relay })
+    Some(ServiceAccountRule {
+        account,
+        audience,
+        cluster: cluster?,
+        allow_relay,
+    })
 }
 
-fn read_keys(fields: &SectionReader<'_>, keys: &Value, values: &ExternalValues<'_>) -> Option<String> {
+fn read_keys(
+    fields: &SectionReader<'_>,
+    keys: &Value,
+    values: &ExternalValues<'_>,
+) -> Option<String> {
     let text = match keys {
         Value::String(text) => text.trim().to_owned(),
         // A JWK set that was pasted without quotes.
         set if set["keys"].is_array() => set.to_string(),
         reference => resolve(fields, "keys", reference, values)?,
     };
-    parse_cluster_keys(&text).map_err(|error| fields.report("keys", error)).ok().map(|_| text)
+    parse_cluster_keys(&text)
+        .map_err(|error| fields.report("keys", error))
+        .ok()
+        .map(|_| text)
 }
 
 fn read_caller(
@@ -300,21 +378,32 @@ fn read_caller(
 ) -> Option<DeclaredCaller> {
     let path = format!("callers.{name}");
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
-    let allow = fields.list_with_paths::<String>("allow").unwrap_or_default();
+    let allow = fields
+        .list_with_paths::<String>("allow")
+        .unwrap_or_default();
     if !(1..=MAX_GRANTS).contains(&allow.len()) {
-        fields.report("allow", format!("must have between 1 and {MAX_GRANTS} entries"));
+        fields.report(
+            "allow",
+            format!("must have between 1 and {MAX_GRANTS} entries"),
+        );
     }
     fields.reject_null("token");
-    let token = fields.take("token").and_then(|reference| resolve(&fields, "token", &reference, values));
+    let token = fields
+        .take("token")
+        .and_then(|reference| resolve(&fields, "token", &reference, values));
     if token.as_deref().is_some_and(|token| !is_valid_token(token)) {
         let prefix = bearer_secret::PREFIX;
         let min = TOKEN_LENGTH.start();
         let max = TOKEN_LENGTH.end();
-        let expected = format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
+        let expected =
+            format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
         fields.report("token", format!("the token must be {expected}"));
     }
     let expires_s = fields.string("expires_at").and_then(|text| {
-        let seconds = text.parse::<Timestamp>().ok().and_then(|time| u64::try_from(time.as_second()).ok());
+        let seconds = text
+            .parse::<Timestamp>()
+            .ok()
+            .and_then(|time| u64::try_from(time.as_second()).ok());
         if seconds.is_none() {
             fields.report(
                 "expires_at",
@@ -324,18 +413,34 @@ fn read_caller(
         seconds
     });
     fields.finish();
-    let name = name.parse::<ScopedName>().map_err(|error| problems.report(&path, error)).ok()?;
+    let name = name
+        .parse::<ScopedName>()
+        .map_err(|error| problems.report(&path, error))
+        .ok()?;
     if name.name.as_str().starts_with(SCRAM_USER_PREFIX) {
-        problems.report(&path, format!("must not start with `{SCRAM_USER_PREFIX}`, which is reserved"));
+        problems.report(
+            &path,
+            format!("must not start with `{SCRAM_USER_PREFIX}`, which is reserved"),
+        );
     }
-    Some(DeclaredCaller { path, name, allow, token, expires_s })
+    Some(DeclaredCaller {
+        path,
+        name,
+        allow,
+        token,
+        expires_s,
+    })
 }
 
 fn is_valid_token(token: &str) -> bool {
-    token.strip_prefix(bearer_secret::PREFIX).is_some_and(|random| {
-        TOKEN_LENGTH.contains(&random.len())
-            && random.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    })
+    token
+        .strip_prefix(bearer_secret::PREFIX)
+        .is_some_and(|random| {
+            TOKEN_LENGTH.contains(&random.len())
+                && random
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        })
 }
 
 /// Returns the value that `reference` stands for. No error quotes either, because both may be secrets.
@@ -349,7 +454,10 @@ fn resolve(
         None => "expected {file: PATH} or {env: NAME}".to_owned(),
         Some(source) => match values.by_source.get(source.as_str()) {
             Some(found) if !values.try_charge(found) => {
-                format!("the document's references exceed {} MiB in total", MAX_RESOLVED_BYTES >> 20)
+                format!(
+                    "the document's references exceed {} MiB in total",
+                    MAX_RESOLVED_BYTES >> 20
+                )
             }
             Some(found) if found.error.is_empty() => return Some(found.value.trim().to_owned()),
             Some(found) => format!("failed to read `{source}`: {}", found.error),
@@ -365,8 +473,14 @@ impl FromStr for ScopedName {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         Ok(match text.split_once('/') {
-            Some((customer, name)) => Self { customer: Some(customer.parse()?), name: name.parse()? },
-            None => Self { customer: None, name: text.parse()? },
+            Some((customer, name)) => Self {
+                customer: Some(customer.parse()?),
+                name: name.parse()?,
+            },
+            None => Self {
+                customer: None,
+                name: text.parse()?,
+            },
         })
     }
 }
@@ -397,7 +511,11 @@ mod tests {
         });
         let problems = ProblemCollector::default();
         SetupDocument::read(tree, &[], &problems);
-        problems.into_result("test", ()).err().map(|error| error.to_string()).unwrap_or_default()
+        problems
+            .into_result("test", ())
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default()
     }
 
     /// Compares the keys and keywords of `node` with those that the reader lists in its errors.
@@ -405,7 +523,12 @@ mod tests {
         if let Some(name) = node["$ref"].as_str() {
             // A reference to a file or variable is read as a whole.
             if !name.ends_with("/external") {
-                compare(schema, schema.pointer(&name[1..]).unwrap(), path, mismatches);
+                compare(
+                    schema,
+                    schema.pointer(&name[1..]).unwrap(),
+                    path,
+                    mismatches,
+                );
             }
             return;
         }
@@ -413,36 +536,60 @@ mod tests {
             let path: Vec<_> = path.iter().copied().chain(key).collect();
             compare(schema, child, &path, mismatches);
         };
-        node["anyOf"].as_array().into_iter().flatten().for_each(|child| descend(None, child));
+        node["anyOf"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .for_each(|child| descend(None, child));
         node["properties"]
             .as_object()
             .into_iter()
             .flatten()
             .for_each(|(key, child)| descend(Some(key), child));
         for (keyword, key) in [("additionalProperties", "*"), ("items", "[]")] {
-            node.get(keyword).into_iter().for_each(|child| descend(Some(key), child));
+            node.get(keyword)
+                .into_iter()
+                .for_each(|child| descend(Some(key), child));
         }
-        let (declared, probe, marker): (BTreeSet<&str>, _, _) = match (&node["properties"], &node["enum"]) {
-            (Value::Object(keys), _) => {
-                (keys.keys().map(String::as_str).collect(), json!({"qqqq": 1}), "valid keys here: ")
-            }
-            (_, Value::Array(words)) => {
-                (words.iter().filter_map(Value::as_str).collect(), json!("qqqq"), "expected ")
-            }
-            _ => return,
-        };
+        let (declared, probe, marker): (BTreeSet<&str>, _, _) =
+            match (&node["properties"], &node["enum"]) {
+                (Value::Object(keys), _) => (
+                    keys.keys().map(String::as_str).collect(),
+                    json!({"qqqq": 1}),
+                    "valid keys here: ",
+                ),
+                (_, Value::Array(words)) => (
+                    words.iter().filter_map(Value::as_str).collect(),
+                    json!("qqqq"),
+                    "expected ",
+                ),
+                _ => return,
+            };
         let errors = errors_at(path, probe);
-        let line = errors.lines().find(|line| line.contains("qqqq")).unwrap_or_default();
-        let words = line.split_once(marker).unwrap_or_default().1.split([' ', ',', ')', '`', ':']);
-        let accepted: BTreeSet<_> = words.filter(|word| !["", "one", "of", "or"].contains(word)).collect();
+        let line = errors
+            .lines()
+            .find(|line| line.contains("qqqq"))
+            .unwrap_or_default();
+        let words = line
+            .split_once(marker)
+            .unwrap_or_default()
+            .1
+            .split([' ', ',', ')', '`', ':']);
+        let accepted: BTreeSet<_> = words
+            .filter(|word| !["", "one", "of", "or"].contains(word))
+            .collect();
         if accepted != declared {
-            mismatches.push(format!("{}: the schema has {declared:?}, but: {line}", path.join(".")));
+            mismatches.push(format!(
+                "{}: the schema has {declared:?}, but: {line}",
+                path.join(".")
+            ));
         }
     }
 
     #[test]
     fn json_schema_has_exactly_the_keys_and_keywords_that_are_read() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/apply.schema.json");
+        let file =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/apply.schema.json");
         let schema: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
         let mut mismatches = Vec::new();
         compare(&schema, &schema, &[], &mut mismatches);
@@ -452,8 +599,11 @@ mod tests {
     #[test]
     fn service_accounts_without_entries_are_an_empty_list() {
         let count_rules = |group: Value| {
-            let document =
-                SetupDocument::read(json!({"groups": {"site": group}}), &[], &ProblemCollector::default());
+            let document = SetupDocument::read(
+                json!({"groups": {"site": group}}),
+                &[],
+                &ProblemCollector::default(),
+            );
             document.groups[0].service_accounts.as_ref().map(Vec::len)
         };
         assert_eq!(count_rules(json!({"service_accounts": null})), Some(0));
@@ -463,6 +613,9 @@ mod tests {
     #[test]
     fn inline_token_is_rejected_without_being_quoted() {
         let errors = errors_at(&["callers", "*", "token"], json!("wrn_secret"));
-        assert!(errors.contains("expected {file: PATH}") && !errors.contains("secret"), "{errors}");
+        assert!(
+            errors.contains("expected {file: PATH}") && !errors.contains("secret"),
+            "{errors}"
+        );
     }
 }

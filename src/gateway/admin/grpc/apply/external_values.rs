@@ -14,18 +14,32 @@ const MAX_VALUE_BYTES: u64 = 64 << 10;
 /// Returns `file:PATH` or `env:NAME` for each caller token and cluster key that `document` refers to.
 pub fn list_external_sources(document: &str) -> Vec<String> {
     let root = parse_yaml("document", document).unwrap_or_default();
-    let entries = |key: &str| root[key].as_object().into_iter().flat_map(|map| map.values());
+    let entries = |key: &str| {
+        root[key]
+            .as_object()
+            .into_iter()
+            .flat_map(|map| map.values())
+    };
     let tokens = entries("callers").map(|caller| &caller["token"]);
-    let rules = entries("groups").filter_map(|group| group["service_accounts"].as_array()).flatten();
-    tokens.chain(rules.map(|rule| &rule["keys"])).filter_map(source_of).collect()
+    let rules = entries("groups")
+        .filter_map(|group| group["service_accounts"].as_array())
+        .flatten();
+    tokens
+        .chain(rules.map(|rule| &rule["keys"]))
+        .filter_map(source_of)
+        .collect()
 }
 
 /// Reads each of `sources`. Relative paths start at `directory`, and surrounding whitespace is removed.
 pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<ExternalValue> {
     let read = |source: &str| match source.split_once(':') {
-        Some(("file", path)) => text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES),
+        Some(("file", path)) => {
+            text_file::read_limited(File::open(directory.join(path))?, MAX_VALUE_BYTES)
+        }
         // The error of a variable that is not Unicode would quote it.
-        Some(("env", name)) => env::var(name).map_err(|_| io::Error::other("the variable is not set")),
+        Some(("env", name)) => {
+            env::var(name).map_err(|_| io::Error::other("the variable is not set"))
+        }
         _ => Err(io::ErrorKind::InvalidInput.into()),
     };
     let values = sources.iter().map(|source| {
@@ -33,14 +47,22 @@ pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<Externa
             Ok(value) => (value.trim().to_owned(), String::new()),
             Err(error) => (String::new(), error.to_string()),
         };
-        ExternalValue { source: source.clone(), value, error }
+        ExternalValue {
+            source: source.clone(),
+            value,
+            error,
+        }
     });
     values.collect()
 }
 
 /// Returns the source that `{file: PATH}` or `{env: NAME}` names, or `None` for any other value.
 pub(super) fn source_of(reference: &Value) -> Option<String> {
-    let (kind, name) = reference.as_object().filter(|map| map.len() == 1)?.iter().next()?;
+    let (kind, name) = reference
+        .as_object()
+        .filter(|map| map.len() == 1)?
+        .iter()
+        .next()?;
     let name = name.as_str().filter(|_| kind == "file" || kind == "env")?;
     Some(format!("{kind}:{name}"))
 }

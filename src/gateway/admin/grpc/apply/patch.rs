@@ -35,7 +35,12 @@ impl ConfigPatch {
             resources.retain(|_, resource| !resource["agents"]["quick_start"].is_null());
         }
         resources.extend(resources_of(&self.config).cloned().unwrap_or_default());
-        current.extend(self.config.clone().into_iter().filter(|(_, value)| !value.is_null()));
+        current.extend(
+            self.config
+                .clone()
+                .into_iter()
+                .filter(|(_, value)| !value.is_null()),
+        );
         current.insert(RESOURCES.to_owned(), Value::Object(resources));
         current
     }
@@ -54,14 +59,20 @@ impl ConfigPatch {
                 && known.resource.agents.quick_start.is_none()
                 && !declared.resources.contains_key(*name)
         });
-        let mut settings: Vec<_> = pruned.map(|(name, _)| Setting::Resource(name.clone(), None)).collect();
+        let mut settings: Vec<_> = pruned
+            .map(|(name, _)| Setting::Resource(name.clone(), None))
+            .collect();
         for (name, resource) in declared.resources {
-            let named = listen.get(&name).map(|address| ListenAddress::from_local(*address, host));
+            let named = listen
+                .get(&name)
+                .map(|address| ListenAddress::from_local(*address, host));
             let listen = named.unwrap_or_else(|| base.kept_address(&name, &resource));
             settings.push(Setting::resource(name, resource, listen));
         }
-        let is_set = |key: &str| self.prune || self.config.get(key).is_some_and(|value| !value.is_null());
-        settings.extend(is_set("destinations").then_some(Setting::Destinations(declared.destinations)));
+        let is_set =
+            |key: &str| self.prune || self.config.get(key).is_some_and(|value| !value.is_null());
+        settings
+            .extend(is_set("destinations").then_some(Setting::Destinations(declared.destinations)));
         settings.extend(is_set("bandwidth").then_some(Setting::Bandwidth(declared.bandwidth)));
         settings
     }
@@ -80,7 +91,10 @@ pub(super) fn tree_of(config: &SignedConfig) -> ConfigTree {
 
 /// Returns the valid parts of `tree`.
 pub(super) fn read_tree(tree: ConfigTree) -> GroupDocument {
-    GroupDocument::read(SectionReader::root(Value::Object(tree), &ProblemCollector::default()))
+    GroupDocument::read(SectionReader::root(
+        Value::Object(tree),
+        &ProblemCollector::default(),
+    ))
 }
 
 #[cfg(test)]
@@ -92,11 +106,18 @@ mod tests {
     #[test]
     fn committed_settings_have_the_planned_effect() {
         let patch = |text, prune| ConfigPatch {
-            config: parse_yaml("test", text).unwrap().as_object().unwrap().clone(),
+            config: parse_yaml("test", text)
+                .unwrap()
+                .as_object()
+                .unwrap()
+                .clone(),
             prune,
         };
         let commit = |base: &SignedConfig, patch: &ConfigPatch| {
-            testing::edited(base, patch.to_settings(base, &BTreeMap::new(), [127, 0, 0, 1].into()))
+            testing::edited(
+                base,
+                patch.to_settings(base, &BTreeMap::new(), [127, 0, 0, 1].into()),
+            )
         };
         let current = "{resources: {old: {target: 'a:1'}, own: {target: 'a:2', agents: {quick_start: 'a:2'}}}, \
                        destinations: {deny: [x]}, bandwidth: 1Mbit}";
@@ -108,7 +129,11 @@ mod tests {
         ] {
             for patch in [patch(text, false), patch(text, true)] {
                 let planned = read_tree(patch.apply_to(tree_of(&base))).config;
-                assert_eq!(commit(&base, &patch).to_document().config, planned, "{patch:?}");
+                assert_eq!(
+                    commit(&base, &patch).to_document().config,
+                    planned,
+                    "{patch:?}"
+                );
             }
         }
         assert_eq!(commit(&base, &patch("{}", false)), base);

@@ -16,8 +16,8 @@ use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
 use warren_proxy::ingress::IngressError;
 use warren_store::{
-    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, PortOwner, ResourceGrant,
-    RevocationJournal, Scope, StoreError, UserRecord, UserRole,
+    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, PortOwner,
+    ResourceGrant, RevocationJournal, Scope, StoreError, UserRecord, UserRole,
 };
 
 use super::document::{DeclaredCaller, DeclaredCustomer, DeclaredGroup, ScopedName, SetupDocument};
@@ -135,14 +135,19 @@ struct Draft<'a> {
 
 impl Draft<'_> {
     fn add_group(&mut self, group: GroupSetup) {
-        self.group_positions.insert(group.record.label(), self.groups.len());
-        self.group_labels.insert(group.record.id, group.record.label());
+        self.group_positions
+            .insert(group.record.label(), self.groups.len());
+        self.group_labels
+            .insert(group.record.id, group.record.label());
         self.groups.push(group);
     }
 
     fn add_caller(&mut self, caller: CallerRecord) {
         self.token_hashes.insert(caller.token_hash);
-        self.callers.entry((caller.scope.label(), caller.name.clone())).or_default().push(caller);
+        self.callers
+            .entry((caller.scope.label(), caller.name.clone()))
+            .or_default()
+            .push(caller);
     }
 }
 
@@ -173,7 +178,9 @@ impl Operation {
             Self::CreateGroup(_) | Self::UpdateGroup(..) => 1,
             Self::DeleteCaller(_) | Self::DeleteRenamedCaller(_) => 2,
             Self::SetConfig { .. } => 3,
-            Self::UpdateResourceMetadata(..) | Self::CreateCaller(_, Some(_)) | Self::UpdateCaller(..) => 4,
+            Self::UpdateResourceMetadata(..)
+            | Self::CreateCaller(_, Some(_))
+            | Self::UpdateCaller(..) => 4,
             Self::DeleteGroup(_) => 5,
             Self::SetServiceAccounts(..) => 6,
             Self::DeleteCustomer(_) => 7,
@@ -185,20 +192,37 @@ impl Operation {
 impl Planner<'_> {
     /// Returns the steps in order. They may be carried out only if no problem was reported.
     pub(super) fn plan(&self, document: &SetupDocument) -> SetupPlan {
-        let CurrentState { customers, groups, .. } = self.current;
+        let CurrentState {
+            customers, groups, ..
+        } = self.current;
         let mut draft = Draft {
-            customers: customers.iter().map(|customer| (customer.name.clone(), customer.clone())).collect(),
-            current_groups: groups.iter().map(|group| (group.record.label(), group)).collect(),
-            group_labels: groups.iter().map(|group| (group.record.id, group.record.label())).collect(),
+            customers: customers
+                .iter()
+                .map(|customer| (customer.name.clone(), customer.clone()))
+                .collect(),
+            current_groups: groups
+                .iter()
+                .map(|group| (group.record.label(), group))
+                .collect(),
+            group_labels: groups
+                .iter()
+                .map(|group| (group.record.id, group.record.label()))
+                .collect(),
             ..Draft::default()
         };
         for customer in &document.customers {
             self.plan_customer(&mut draft, customer);
         }
-        let declared: Vec<_> =
-            document.groups.iter().filter(|group| self.plan_group(&mut draft, group)).collect();
-        draft.plan.groups =
-            draft.groups.iter().map(|group| (group.record.id, group.record.label())).collect();
+        let declared: Vec<_> = document
+            .groups
+            .iter()
+            .filter(|group| self.plan_group(&mut draft, group))
+            .collect();
+        draft.plan.groups = draft
+            .groups
+            .iter()
+            .map(|group| (group.record.id, group.record.label()))
+            .collect();
         self.plan_undeclared_groups(&mut draft);
         self.check_service_accounts(&draft, &declared);
         self.claim_ports(&mut draft, &declared);
@@ -212,7 +236,8 @@ impl Planner<'_> {
         for (caller, scope) in callers {
             // A customer's own user can write both `NAME` and `CUSTOMER/NAME`.
             if !labels.insert((scope.label(), &caller.name.name)) {
-                self.problems.report(&caller.path, "the caller is declared twice");
+                self.problems
+                    .report(&caller.path, "the caller is declared twice");
                 continue;
             }
             self.plan_caller(&mut draft, caller, scope);
@@ -222,9 +247,15 @@ impl Planner<'_> {
         draft.plan
     }
 
-    fn add_step(&self, draft: &mut Draft<'_>, path: &str, operation: Operation, changes: Vec<AppliedChange>) {
-        if let Some(denial) =
-            method_table::find_spec(operation.method()).and_then(|spec| spec.denial_reason(self.user))
+    fn add_step(
+        &self,
+        draft: &mut Draft<'_>,
+        path: &str,
+        operation: Operation,
+        changes: Vec<AppliedChange>,
+    ) {
+        if let Some(denial) = method_table::find_spec(operation.method())
+            .and_then(|spec| spec.denial_reason(self.user))
         {
             self.problems.report(path, denial);
         }
@@ -234,21 +265,34 @@ impl Planner<'_> {
     fn plan_customer(
         &self,
         draft: &mut Draft<'_>,
-        DeclaredCustomer { path, name, metadata }: &DeclaredCustomer,
+        DeclaredCustomer {
+            path,
+            name,
+            metadata,
+        }: &DeclaredCustomer,
     ) {
         let existing = draft.customers.get(name).cloned();
         let old = existing.clone().unwrap_or_else(|| {
-            CustomerRecord::new(CustomerId::from_random(rand::random()), name.clone(), self.now_s)
+            CustomerRecord::new(
+                CustomerId::from_random(rand::random()),
+                name.clone(),
+                self.now_s,
+            )
         });
         if existing.is_none() && name.as_str().parse::<CustomerId>().is_ok() {
             self.problems.report(path, NAME_IS_ID);
         }
         // A customer's own users cannot change its metadata, so it is not theirs to prune.
-        let metadata = metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
+        let metadata =
+            metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
         let diff = old.metadata.diff(&metadata);
         let update = old.metadata.update_to(&metadata);
-        let others =
-            self.current.customers.iter().chain(draft.customers.values()).filter(|other| other.id != old.id);
+        let others = self
+            .current
+            .customers
+            .iter()
+            .chain(draft.customers.values())
+            .filter(|other| other.id != old.id);
         self.check_external_id(
             path,
             &metadata,
@@ -260,10 +304,18 @@ impl Planner<'_> {
         draft.customers.insert(name.clone(), record.clone());
         let (action, operation) = match existing {
             Some(_) if diff.is_empty() => return,
-            Some(_) => (ChangeAction::Update, Operation::UpdateCustomer(record, update)),
+            Some(_) => (
+                ChangeAction::Update,
+                Operation::UpdateCustomer(record, update),
+            ),
             None => (ChangeAction::Create, Operation::CreateCustomer(record)),
         };
-        self.add_step(draft, path, operation, vec![change(action, ObjectKind::Customer, name, diff)]);
+        self.add_step(
+            draft,
+            path,
+            operation,
+            vec![change(action, ObjectKind::Customer, name, diff)],
+        );
     }
 
     /// Reports an error if one of `others` has the external ID in `metadata`.
@@ -275,9 +327,13 @@ impl Planner<'_> {
         mut others: impl Iterator<Item = (&'m Name, &'m Metadata)>,
     ) {
         if !metadata.external_id.is_empty()
-            && let Some((name, _)) = others.find(|(_, other)| other.external_id == metadata.external_id)
+            && let Some((name, _)) =
+                others.find(|(_, other)| other.external_id == metadata.external_id)
         {
-            self.problems.report(format!("{path}.external_id"), format!("already used by {kind} `{name}`"));
+            self.problems.report(
+                format!("{path}.external_id"),
+                format!("already used by {kind} `{name}`"),
+            );
         }
     }
 
@@ -285,9 +341,18 @@ impl Planner<'_> {
         let is_pruning = self.prune && self.user.scope == Scope::All;
         for customer in self.current.customers.iter().filter(|_| is_pruning) {
             if !draft.used_customers.contains(&customer.id) {
-                let changes =
-                    vec![change(ChangeAction::Delete, ObjectKind::Customer, &customer.name, Vec::new())];
-                self.add_step(draft, "customers", Operation::DeleteCustomer(customer.clone()), changes);
+                let changes = vec![change(
+                    ChangeAction::Delete,
+                    ObjectKind::Customer,
+                    &customer.name,
+                    Vec::new(),
+                )];
+                self.add_step(
+                    draft,
+                    "customers",
+                    Operation::DeleteCustomer(customer.clone()),
+                    changes,
+                );
             }
         }
     }
@@ -305,7 +370,10 @@ impl Planner<'_> {
             (None, _) => return Some(None),
         };
         let Some(customer) = draft.customers.get(wanted) else {
-            self.problems.report(path, format!("customer `{wanted}` not found; add it to `customers`"));
+            self.problems.report(
+                path,
+                format!("customer `{wanted}` not found; add it to `customers`"),
+            );
             return None;
         };
         draft.used_customers.insert(customer.id);
@@ -315,7 +383,9 @@ impl Planner<'_> {
     /// Returns whether the group was added to the draft.
     fn plan_group(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup) -> bool {
         let path = &declared.path;
-        let Some(customer) = self.resolve_customer(draft, path, &declared.name) else { return false };
+        let Some(customer) = self.resolve_customer(draft, path, &declared.name) else {
+            return false;
+        };
         let id = GroupId::from_random(rand::random());
         let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
         let label = record.label();
@@ -330,7 +400,14 @@ impl Planner<'_> {
         }
         let mut group = existing.unwrap_or_else(|| {
             let (config, listen, service_accounts) = Default::default();
-            GroupSetup { record, config, listen, service_accounts, agent_count: 0, is_offline: true }
+            GroupSetup {
+                record,
+                config,
+                listen,
+                service_accounts,
+                agent_count: 0,
+                is_offline: true,
+            }
         });
         self.plan_group_record(draft, declared, &mut group.record, is_new);
         self.plan_config(draft, declared, &mut group);
@@ -350,8 +427,15 @@ impl Planner<'_> {
         let old = record.clone();
         record.metadata = declared.metadata.apply_to(&old.metadata, self.prune);
         record.expected_agents =
-            declared.expected_agents.unwrap_or(if self.prune { 0 } else { old.expected_agents });
-        let others = self.current.groups.iter().chain(&draft.groups).map(|group| &group.record);
+            declared
+                .expected_agents
+                .unwrap_or(if self.prune { 0 } else { old.expected_agents });
+        let others = self
+            .current
+            .groups
+            .iter()
+            .chain(&draft.groups)
+            .map(|group| &group.record);
         let others = others.filter(|other| other.id != old.id && other.customer == old.customer);
         self.check_external_id(
             &declared.path,
@@ -377,7 +461,12 @@ impl Planner<'_> {
     }
 
     /// `group` has the planned config.
-    fn plan_resource_metadata(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &GroupSetup) {
+    fn plan_resource_metadata(
+        &self,
+        draft: &mut Draft<'_>,
+        declared: &DeclaredGroup,
+        group: &GroupSetup,
+    ) {
         let current = |name: &Name| self.current.resource_metadata.get(group.record.id, name);
         let names = resources_of(&group.config)
             .into_iter()
@@ -395,9 +484,19 @@ impl Planner<'_> {
         let mut changes = Vec::new();
         for (name, new) in planned.iter().filter(|(name, new)| current(name) != *new) {
             let others = planned.iter().filter(|(other, _)| *other != name);
-            self.check_external_id(&format!("{}.resources.{name}", declared.path), new, "resource", others);
+            self.check_external_id(
+                &format!("{}.resources.{name}", declared.path),
+                new,
+                "resource",
+                others,
+            );
             let label = format!("{}/{name}", group.record.label());
-            changes.push(change(ChangeAction::Update, ObjectKind::Resource, label, current(name).diff(new)));
+            changes.push(change(
+                ChangeAction::Update,
+                ObjectKind::Resource,
+                label,
+                current(name).diff(new),
+            ));
             updates.insert(name.clone(), current(name).update_to(new));
         }
         if !changes.is_empty() {
@@ -411,24 +510,36 @@ impl Planner<'_> {
     }
 
     fn plan_config(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
-        let patch = ConfigPatch { config: declared.config.clone(), prune: self.prune };
+        let patch = ConfigPatch {
+            config: declared.config.clone(),
+            prune: self.prune,
+        };
         let before = read_tree(group.config.clone()).config;
         group.config = patch.apply_to(std::mem::take(&mut group.config));
         let after = read_tree(group.config.clone()).config;
         if resources_of(&group.config).is_some_and(|resources| resources.len() > MAX_RESOURCES) {
-            self.problems
-                .report(&declared.path, format!("the group would have more than {MAX_RESOURCES} resources"));
+            self.problems.report(
+                &declared.path,
+                format!("the group would have more than {MAX_RESOURCES} resources"),
+            );
         }
         let label = group.record.label();
         let mut changes = Vec::new();
         let mut listen = BTreeMap::new();
-        for name in before.resources.keys().chain(after.resources.keys()).collect::<BTreeSet<_>>() {
+        for name in before
+            .resources
+            .keys()
+            .chain(after.resources.keys())
+            .collect::<BTreeSet<_>>()
+        {
             let old = before.resources.get(name);
             let new = after.resources.get(name);
             let mut diff = diff_lines(old.filter(|_| old != new), new.filter(|_| old != new));
             let held = group.listen.get(name).copied();
-            let wanted =
-                declared.listen.get(name).map(|listen| listen.with_default_host(self.config.ingress.host));
+            let wanted = declared
+                .listen
+                .get(name)
+                .map(|listen| listen.with_default_host(self.config.ingress.host));
             // The listener has the IPv4 form of an IPv4-mapped address.
             let wanted = wanted.map(|mut address| {
                 address.set_ip(address.ip().to_canonical());
@@ -436,19 +547,33 @@ impl Planner<'_> {
             });
             if let Some(resource) = new
                 && let Err(problem) = check_access_choice(
-                    old.map(|resource| Exposure { resource, listen: held }),
-                    Exposure { resource, listen: wanted.or(held) },
+                    old.map(|resource| Exposure {
+                        resource,
+                        listen: held,
+                    }),
+                    Exposure {
+                        resource,
+                        listen: wanted.or(held),
+                    },
                     self.config.ingress.host,
                 )
             {
-                self.problems.report(format!("{}.resources.{name}", declared.path), problem.message);
+                self.problems.report(
+                    format!("{}.resources.{name}", declared.path),
+                    problem.message,
+                );
             }
-            let is_retyped =
-                old.zip(new).is_some_and(|(old, new)| old.resource_type() != new.resource_type());
+            let is_retyped = old
+                .zip(new)
+                .is_some_and(|(old, new)| old.resource_type() != new.resource_type());
             if is_retyped && let Some(held) = group.listen.remove(name) {
                 if wanted.is_some_and(|wanted| wanted.port() == held.port()) {
-                    let error = IngressError::TypeChanged { address: held, resource: name.clone() };
-                    self.problems.report(format!("{}.resources.{name}.listen", declared.path), error);
+                    let error = IngressError::TypeChanged {
+                        address: held,
+                        resource: name.clone(),
+                    };
+                    self.problems
+                        .report(format!("{}.resources.{name}.listen", declared.path), error);
                 } else if wanted.is_none() {
                     diff.push(format!("- listen {held}"));
                 }
@@ -459,11 +584,14 @@ impl Planner<'_> {
             {
                 let message = "this change would allow connections without a token; set `callers` to `token` to \
                                require a token, or to `open` to confirm the change";
-                self.problems.report(format!("{}.resources.{name}", declared.path), message);
+                self.problems
+                    .report(format!("{}.resources.{name}", declared.path), message);
             }
             let is_held = |wanted: &SocketAddr| {
                 held.is_some_and(|held| {
-                    !is_retyped && held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port())
+                    !is_retyped
+                        && held.ip() == wanted.ip()
+                        && [0, held.port()].contains(&wanted.port())
                 })
             };
             if let Some(wanted) = wanted.filter(|wanted| !is_held(wanted)) {
@@ -481,24 +609,51 @@ impl Planner<'_> {
                 group.listen.remove(name);
             }
             if !diff.is_empty() {
-                changes.push(change(action, ObjectKind::Resource, format!("{label}/{name}"), diff));
+                changes.push(change(
+                    action,
+                    ObjectKind::Resource,
+                    format!("{label}/{name}"),
+                    diff,
+                ));
             }
         }
-        let [old, new] =
-            [&before, &after].map(|config| GroupConfig { resources: BTreeMap::new(), ..config.clone() });
+        let [old, new] = [&before, &after].map(|config| GroupConfig {
+            resources: BTreeMap::new(),
+            ..config.clone()
+        });
         if old != new {
-            changes.push(change(ChangeAction::Update, ObjectKind::Group, label, old.diff(&new)));
+            changes.push(change(
+                ChangeAction::Update,
+                ObjectKind::Group,
+                label,
+                old.diff(&new),
+            ));
         }
         if !changes.is_empty() {
-            changes.iter_mut().for_each(|change| change.pending = group.is_offline);
-            let operation = Operation::SetConfig { group: group.record.clone(), patch, listen };
+            changes
+                .iter_mut()
+                .for_each(|change| change.pending = group.is_offline);
+            let operation = Operation::SetConfig {
+                group: group.record.clone(),
+                patch,
+                listen,
+            };
             self.add_step(draft, &declared.path, operation, changes);
         }
     }
 
-    fn plan_service_accounts(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
-        let rules: Vec<_> =
-            declared.service_accounts.iter().flatten().map(|(_, rule)| rule.clone()).collect();
+    fn plan_service_accounts(
+        &self,
+        draft: &mut Draft<'_>,
+        declared: &DeclaredGroup,
+        group: &mut GroupSetup,
+    ) {
+        let rules: Vec<_> = declared
+            .service_accounts
+            .iter()
+            .flatten()
+            .map(|(_, rule)| rule.clone())
+            .collect();
         let old = &group.service_accounts;
         let diff = diff_lines(
             old.iter().filter(|rule| !rules.contains(rule)),
@@ -518,13 +673,28 @@ impl Planner<'_> {
             );
         }
         group.service_accounts.clone_from(&rules);
-        let changes = vec![change(ChangeAction::Update, ObjectKind::Group, group.record.label(), diff)];
-        self.add_step(draft, &path, Operation::SetServiceAccounts(group.record.clone(), rules), changes);
+        let changes = vec![change(
+            ChangeAction::Update,
+            ObjectKind::Group,
+            group.record.label(),
+            diff,
+        )];
+        self.add_step(
+            draft,
+            &path,
+            Operation::SetServiceAccounts(group.record.clone(), rules),
+            changes,
+        );
     }
 
     fn plan_undeclared_groups(&self, draft: &mut Draft<'_>) {
         let declared: BTreeSet<_> = draft.groups.iter().map(|group| group.record.id).collect();
-        for group in self.current.groups.iter().filter(|group| !declared.contains(&group.record.id)) {
+        for group in self
+            .current
+            .groups
+            .iter()
+            .filter(|group| !declared.contains(&group.record.id))
+        {
             if !self.prune {
                 draft.add_group(group.clone());
                 continue;
@@ -537,8 +707,18 @@ impl Planner<'_> {
                 );
                 self.problems.report("groups", message);
             }
-            let changes = vec![change(ChangeAction::Delete, ObjectKind::Group, label, Vec::new())];
-            self.add_step(draft, "groups", Operation::DeleteGroup(group.record.clone()), changes);
+            let changes = vec![change(
+                ChangeAction::Delete,
+                ObjectKind::Group,
+                label,
+                Vec::new(),
+            )];
+            self.add_step(
+                draft,
+                "groups",
+                Operation::DeleteGroup(group.record.clone()),
+                changes,
+            );
         }
     }
 
@@ -547,10 +727,14 @@ impl Planner<'_> {
         for (declared, group) in declared.iter().zip(&draft.groups) {
             for (path, rule) in declared.service_accounts.iter().flatten() {
                 if rule.cluster.is_none() && self.config.kubernetes.api_server.is_none() {
-                    let message = "this gateway does not run in Kubernetes; set `issuer` and `keys` instead";
+                    let message =
+                        "this gateway does not run in Kubernetes; set `issuer` and `keys` instead";
                     self.problems.report(format!("{path}.cluster"), message);
                 }
-                let mut others = draft.groups.iter().filter(|other| other.record.id != group.record.id);
+                let mut others = draft
+                    .groups
+                    .iter()
+                    .filter(|other| other.record.id != group.record.id);
                 if let Some(other) =
                     others.find(|other| other.service_accounts.iter().any(|it| it.overlaps(rule)))
                 {
@@ -571,7 +755,9 @@ impl Planner<'_> {
         for (declared, group) in declared.iter().zip(&draft.groups) {
             let resources = read_tree(declared.config.clone()).config.resources;
             for name in declared.listen.keys() {
-                let Some(&address) = group.listen.get(name) else { continue };
+                let Some(&address) = group.listen.get(name) else {
+                    continue;
+                };
                 let path = format!("{}.resources.{name}.listen", declared.path);
                 let is_other = |(owner, resource): &&(&GroupRecord, &Name)| {
                     (owner.id, *resource) != (group.record.id, name)
@@ -580,43 +766,74 @@ impl Planner<'_> {
                 if holders.iter().any(|holder| !is_other(&holder)) {
                     continue;
                 }
-                if let Some((owner, resource)) = after.get(&address).into_iter().flatten().find(is_other) {
+                if let Some((owner, resource)) =
+                    after.get(&address).into_iter().flatten().find(is_other)
+                {
                     self.problems.report(
                         path,
-                        format!("{address} is also used by resource `{}/{resource}`", owner.label()),
+                        format!(
+                            "{address} is also used by resource `{}/{resource}`",
+                            owner.label()
+                        ),
                     );
                     continue;
                 }
                 // The port of another resource is quarantined for everyone but global users.
                 let previous = holders.first().filter(|_| self.user.scope == Scope::All);
-                let previous_owner = previous.map(|(owner, resource)| (owner.id, Name::clone(resource)));
-                let Some(known) = resources.get(name) else { continue };
+                let previous_owner =
+                    previous.map(|(owner, resource)| (owner.id, Name::clone(resource)));
+                let Some(known) = resources.get(name) else {
+                    continue;
+                };
                 let owner = PortOwner {
                     tenant: group.record.tenant(),
                     group: group.record.id,
                     resource: name.clone(),
                     resource_type: known.resource_type(),
                 };
-                draft.plan.ports.push(PortClaim { path, owner, address, previous_owner });
+                draft.plan.ports.push(PortClaim {
+                    path,
+                    owner,
+                    address,
+                    previous_owner,
+                });
             }
         }
         // A request for any free port must not get one that another resource names.
-        draft.plan.ports.sort_by_key(|claim| claim.address.port() == 0);
+        draft
+            .plan
+            .ports
+            .sort_by_key(|claim| claim.address.port() == 0);
     }
 
-    fn plan_undeclared_callers(&self, draft: &mut Draft<'_>, declared: &[(&DeclaredCaller, Scope)]) {
-        let unexpired = declared.iter().filter(|(it, _)| it.expires_s.is_none_or(|at_s| at_s > self.now_s));
-        let declared_tokens: BTreeSet<_> =
-            unexpired.filter_map(|(it, _)| it.token.as_deref().map(hash_secret)).collect();
-        let declared: BTreeMap<_, _> =
-            declared.iter().map(|(it, scope)| ((scope.label(), &it.name.name), scope)).collect();
+    fn plan_undeclared_callers(
+        &self,
+        draft: &mut Draft<'_>,
+        declared: &[(&DeclaredCaller, Scope)],
+    ) {
+        let unexpired = declared
+            .iter()
+            .filter(|(it, _)| it.expires_s.is_none_or(|at_s| at_s > self.now_s));
+        let declared_tokens: BTreeSet<_> = unexpired
+            .filter_map(|(it, _)| it.token.as_deref().map(hash_secret))
+            .collect();
+        let declared: BTreeMap<_, _> = declared
+            .iter()
+            .map(|(it, scope)| ((scope.label(), &it.name.name), scope))
+            .collect();
         for caller in &self.current.callers {
-            let is_declared = declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
+            let is_declared =
+                declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
             // A document cannot declare a caller that belongs to a single group or has dedicated ports.
-            let is_declarable = !matches!(caller.scope, Scope::Group(_)) && caller.dedicated_port.is_none();
+            let is_declarable =
+                !matches!(caller.scope, Scope::Group(_)) && caller.dedicated_port.is_none();
             if self.prune && !is_declared && is_declarable {
-                let changes =
-                    vec![change(ChangeAction::Delete, ObjectKind::Caller, caller.label(), Vec::new())];
+                let changes = vec![change(
+                    ChangeAction::Delete,
+                    ObjectKind::Caller,
+                    caller.label(),
+                    Vec::new(),
+                )];
                 let operation = match declared_tokens.contains(&caller.token_hash) {
                     true => Operation::DeleteRenamedCaller(caller.clone()),
                     false => Operation::DeleteCaller(caller.clone()),
@@ -632,31 +849,54 @@ impl Planner<'_> {
         let path = &declared.path;
         let max = self.config.max_caller_lifetime;
         // A customer and a group without a customer can have the same label.
-        let namesakes = draft.callers.get(&(scope.label(), declared.name.name.clone()));
-        let existing = namesakes.into_iter().flatten().find(|caller| caller.scope == scope).cloned();
-        if existing.as_ref().is_some_and(|caller| caller.dedicated_port.is_some()) {
-            return self
-                .problems
-                .report(path, "a caller with dedicated ports has this name; choose another name");
+        let namesakes = draft
+            .callers
+            .get(&(scope.label(), declared.name.name.clone()));
+        let existing = namesakes
+            .into_iter()
+            .flatten()
+            .find(|caller| caller.scope == scope)
+            .cloned();
+        if existing
+            .as_ref()
+            .is_some_and(|caller| caller.dedicated_port.is_some())
+        {
+            return self.problems.report(
+                path,
+                "a caller with dedicated ports has this name; choose another name",
+            );
         }
         let hash = declared.token.as_deref().map(hash_secret);
-        let new_hash = hash.filter(|hash| existing.as_ref().is_none_or(|caller| caller.token_hash != *hash));
+        let new_hash = hash.filter(|hash| {
+            existing
+                .as_ref()
+                .is_none_or(|caller| caller.token_hash != *hash)
+        });
         if let Some(hash) = new_hash
             && (draft.token_hashes.contains(&hash) || self.current.other_tokens.contains(&hash))
         {
-            self.problems.report(format!("{path}.token"), "another caller or user has the same token");
+            self.problems.report(
+                format!("{path}.token"),
+                "another caller or user has the same token",
+            );
         }
-        if new_hash.is_some_and(|hash| self.current.revocations.contains(&Credential::Token(hash))) {
-            self.problems.report(format!("{path}.token"), StoreError::TokenRevoked);
+        if new_hash.is_some_and(|hash| self.current.revocations.contains(&Credential::Token(hash)))
+        {
+            self.problems
+                .report(format!("{path}.token"), StoreError::TokenRevoked);
         }
         if let Some(max) = max.filter(|max| declared.expires_s > Some(self.now_s + max.as_secs())) {
-            let message =
-                format!("must be within {}, this gateway's maximum caller lifetime", format_duration(max));
+            let message = format!(
+                "must be within {}, this gateway's maximum caller lifetime",
+                format_duration(max)
+            );
             self.problems.report(format!("{path}.expires_at"), message);
         }
         // Applying a document again must not extend a token beyond the maximum lifetime.
-        let capped_s =
-            existing.as_ref().filter(|_| max.is_some() && new_hash.is_none()).and_then(|it| it.expires_s);
+        let capped_s = existing
+            .as_ref()
+            .filter(|_| max.is_some() && new_hash.is_none())
+            .and_then(|it| it.expires_s);
         let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
         let mut allow = Vec::new();
         for (path, text) in &declared.allow {
@@ -677,13 +917,26 @@ impl Planner<'_> {
             dedicated_port: None,
         });
         let describe = |grant: &ResourceGrant| {
-            let group =
-                draft.group_labels.get(&grant.group).cloned().unwrap_or_else(|| grant.group.to_string());
-            format!("allow {group}/{}", grant.resource.as_ref().map_or("*", Name::as_str))
+            let group = draft
+                .group_labels
+                .get(&grant.group)
+                .cloned()
+                .unwrap_or_else(|| grant.group.to_string());
+            format!(
+                "allow {group}/{}",
+                grant.resource.as_ref().map_or("*", Name::as_str)
+            )
         };
         let mut diff = diff_lines(
-            record.allow.iter().filter(|grant| !allow.contains(grant)).map(describe),
-            allow.iter().filter(|grant| !record.allow.contains(grant)).map(describe),
+            record
+                .allow
+                .iter()
+                .filter(|grant| !allow.contains(grant))
+                .map(describe),
+            allow
+                .iter()
+                .filter(|grant| !record.allow.contains(grant))
+                .map(describe),
         );
         if record.expires_s != expires_s || (existing.is_none() && expires_s.is_some()) {
             diff.extend(diff_lines(
@@ -714,7 +967,12 @@ impl Planner<'_> {
             Some(_) => (ChangeAction::Update, Operation::UpdateCaller(record, token)),
             None => (ChangeAction::Create, Operation::CreateCaller(record, token)),
         };
-        self.add_step(draft, path, operation, vec![change(action, ObjectKind::Caller, label, diff)]);
+        self.add_step(
+            draft,
+            path,
+            operation,
+            vec![change(action, ObjectKind::Caller, label, diff)],
+        );
     }
 
     /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own customer.
@@ -736,35 +994,66 @@ impl Planner<'_> {
             Some(customer) if !group.contains('/') => format!("{customer}/{group}"),
             _ => group.to_owned(),
         };
-        let Some(group) = draft.group_positions.get(&label).map(|position| &draft.groups[*position]) else {
-            return fail(format!("group `{label}` not found; write a customer's group as CUSTOMER/GROUP"));
+        let Some(group) = draft
+            .group_positions
+            .get(&label)
+            .map(|position| &draft.groups[*position])
+        else {
+            return fail(format!(
+                "group `{label}` not found; write a customer's group as CUSTOMER/GROUP"
+            ));
         };
         if !scope.contains_group(&group.record) {
-            return fail(format!("group `{label}` does not belong to the same customer as the caller"));
+            return fail(format!(
+                "group `{label}` does not belong to the same customer as the caller"
+            ));
         }
-        if resource != "*" && !resources_of(&group.config).is_some_and(|all| all.contains_key(resource)) {
+        if resource != "*"
+            && !resources_of(&group.config).is_some_and(|all| all.contains_key(resource))
+        {
             return fail(format!("resource `{text}` not found"));
         }
         // An invalid name has been reported where it is declared.
-        Some(ResourceGrant { group: group.record.id, resource: resource.parse().ok() })
+        Some(ResourceGrant {
+            group: group.record.id,
+            resource: resource.parse().ok(),
+        })
     }
 }
 
 fn owners_by_port(groups: &[GroupSetup]) -> BTreeMap<SocketAddr, Vec<(&GroupRecord, &Name)>> {
     let mut owners = BTreeMap::<_, Vec<_>>::new();
     for group in groups {
-        for (name, address) in group.listen.iter().filter(|(_, address)| address.port() != 0) {
-            owners.entry(*address).or_default().push((&group.record, name));
+        for (name, address) in group
+            .listen
+            .iter()
+            .filter(|(_, address)| address.port() != 0)
+        {
+            owners
+                .entry(*address)
+                .or_default()
+                .push((&group.record, name));
         }
     }
     owners
 }
 
-fn change(action: ChangeAction, kind: ObjectKind, name: impl ToString, diff: Vec<String>) -> AppliedChange {
+fn change(
+    action: ChangeAction,
+    kind: ObjectKind,
+    name: impl ToString,
+    diff: Vec<String>,
+) -> AppliedChange {
     let action = action.into();
     let kind = kind.into();
     let name = name.to_string();
-    AppliedChange { action, kind, name, diff, ..AppliedChange::default() }
+    AppliedChange {
+        action,
+        kind,
+        name,
+        diff,
+        ..AppliedChange::default()
+    }
 }
 
 fn diff_lines<T: std::fmt::Display>(
@@ -772,5 +1061,7 @@ fn diff_lines<T: std::fmt::Display>(
     new: impl IntoIterator<Item = T>,
 ) -> Vec<String> {
     let removed = old.into_iter().map(|value| format!("- {value}"));
-    removed.chain(new.into_iter().map(|value| format!("+ {value}"))).collect()
+    removed
+        .chain(new.into_iter().map(|value| format!("+ {value}")))
+        .collect()
 }

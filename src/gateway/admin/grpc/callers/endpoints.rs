@@ -20,7 +20,12 @@ fn public_host(api: &ScopedApi, listen: SocketAddr) -> String {
     if !listen.ip().is_unspecified() {
         return listen.ip().to_string();
     }
-    api.context.config.public_url.as_ref().map_or("localhost", |url| url.host()).to_owned()
+    api.context
+        .config
+        .public_url
+        .as_ref()
+        .map_or("localhost", |url| url.host())
+        .to_owned()
 }
 
 /// Returns the host name and port of a resource under the gateway's domain, if it has one.
@@ -31,19 +36,36 @@ pub(crate) fn resource_host_name(
     resource: &Resource,
 ) -> Option<(String, u16)> {
     let config = &api.context.config;
-    let host =
-        config.domain.as_ref()?.resource_host(group.id, &group.label(), name, resource.resource_type());
-    let has_host_name = resource.protocol().is_some_and(Protocol::routes_by_host_name)
+    let host = config.domain.as_ref()?.resource_host(
+        group.id,
+        &group.label(),
+        name,
+        resource.resource_type(),
+    );
+    let has_host_name = resource
+        .protocol()
+        .is_some_and(Protocol::routes_by_host_name)
         || config.trust_source_networks
             && matches!(resource.callers, SourceAcl::Networks(_))
             && resource.protocol().is_none();
-    has_host_name.then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
+    has_host_name.then(|| {
+        (
+            host,
+            config
+                .public_url
+                .as_ref()
+                .map_or(config.listen.port(), |url| url.port()),
+        )
+    })
 }
 
 /// Returns the host through which callers reach their dedicated ports.
 pub(super) fn dedicated_host(api: &ScopedApi) -> String {
     let config = &api.context.config.ingress;
-    let configured = config.dedicated_host.as_ref().map(|host| host.as_str().to_owned());
+    let configured = config
+        .dedicated_host
+        .as_ref()
+        .map(|host| host.as_str().to_owned());
     configured.unwrap_or_else(|| public_host(api, SocketAddr::new(config.host, 0)))
 }
 
@@ -56,7 +78,8 @@ pub(super) fn list_endpoints(
     ports: &[DedicatedPort],
     token: &str,
 ) -> Vec<Endpoint> {
-    let is_granted = |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
+    let is_granted =
+        |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
     let groups: Vec<_> = groups.iter().filter(is_granted).cloned().collect();
     let mut endpoints = Vec::new();
     for group in &groups {
@@ -77,13 +100,26 @@ pub(super) fn list_endpoints(
             endpoints.push(complete_endpoint(endpoint, resource, address, token));
         };
         for port in ports.iter().filter(|port| port.group == group.id) {
-            let resource = table.resources.get(&port.resource).map(|entry| &entry.resource);
-            add(&port.resource, resource, Some((dedicated_host(api), port.port)), Auth::DedicatedPort);
+            let resource = table
+                .resources
+                .get(&port.resource)
+                .map(|entry| &entry.resource);
+            add(
+                &port.resource,
+                resource,
+                Some((dedicated_host(api), port.port)),
+                Auth::DedicatedPort,
+            );
         }
         if caller.dedicated_port.is_some() {
             continue;
         }
-        let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
+        let may_use = |name: &Name| {
+            caller
+                .allow
+                .iter()
+                .any(|grant| grant.covers(group.id, name))
+        };
         for (name, entry) in table.resources.iter().filter(|(name, _)| may_use(name)) {
             let (address, auth) = shared_endpoint(api, group, name, &entry.resource);
             add(name, Some(&entry.resource), address, auth);
@@ -104,15 +140,26 @@ fn shared_endpoint(
         resource_host_name(api, group, name, resource).filter(|_| resource.protocol().is_some())
     {
         // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
-        let is_trusted =
-            api.context.config.trust_source_networks && matches!(resource.callers, SourceAcl::Networks(_));
-        return (Some(host), if is_trusted { convert::auth(resource) } else { Auth::Token });
+        let is_trusted = api.context.config.trust_source_networks
+            && matches!(resource.callers, SourceAcl::Networks(_));
+        return (
+            Some(host),
+            if is_trusted {
+                convert::auth(resource)
+            } else {
+                Auth::Token
+            },
+        );
     }
     // Omit a port that rejects all callers.
-    let is_open =
-        |listen: &SocketAddr| !resource.is_port_closed() && !resource.needs_access_choice(listen.ip());
+    let is_open = |listen: &SocketAddr| {
+        !resource.is_port_closed() && !resource.needs_access_choice(listen.ip())
+    };
     match api.context.ingress.address(group.id, name).filter(is_open) {
-        Some(listen) => (Some((public_host(api, listen), listen.port())), convert::auth(resource)),
+        Some(listen) => (
+            Some((public_host(api, listen), listen.port())),
+            convert::auth(resource),
+        ),
         None => (None, Auth::Token),
     }
 }
@@ -126,7 +173,9 @@ fn complete_endpoint(
 ) -> Endpoint {
     let protocol = resource.and_then(Resource::protocol);
     let (host, port) = address.unwrap_or_default();
-    let database = resource.and_then(Resource::login_target).and_then(LoginTarget::default_database);
+    let database = resource
+        .and_then(Resource::login_target)
+        .and_then(LoginTarget::default_database);
     let endpoint = Endpoint {
         host,
         port: port.into(),
@@ -139,13 +188,26 @@ fn complete_endpoint(
         database: database.unwrap_or_default().to_owned(),
         ..endpoint
     };
-    Endpoint { url: connection_url(&endpoint, protocol, token), ..endpoint }
+    Endpoint {
+        url: connection_url(&endpoint, protocol, token),
+        ..endpoint
+    }
 }
 
 /// Builds the connection URL that a client library needs for an endpoint.
 fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) -> String {
-    let Endpoint { host, port, user, database, .. } = endpoint;
-    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let Endpoint {
+        host,
+        port,
+        user,
+        database,
+        ..
+    } = endpoint;
+    let address = if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    };
     let template = match protocol {
         _ if host.is_empty() => "",
         None => "tcp://{address}",
@@ -157,5 +219,8 @@ fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) 
         .replace("{user}", user)
         .replace("{token}", token)
         .replace("{address}", &address)
-        .replace("{database}", &utf8_percent_encode(database, NON_ALPHANUMERIC).to_string())
+        .replace(
+            "{database}",
+            &utf8_percent_encode(database, NON_ALPHANUMERIC).to_string(),
+        )
 }

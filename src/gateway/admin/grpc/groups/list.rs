@@ -23,26 +23,38 @@ pub(super) async fn list_groups(
 ) -> Result<ListGroupsResponse, Problem> {
     let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
     let mut groups = api.store.groups().await?;
-    api.retain_customer_groups(&mut groups, &request.customer).await?;
+    api.retain_customer_groups(&mut groups, &request.customer)
+        .await?;
     groups.retain(|group| filter.matches(&group.label(), &group.metadata));
     let summaries = summarize_groups(api, groups).await?;
     if fanout.is_none() || api.context.peers.is_standalone() {
         let key = |summary: &GroupSummary| pagination::group_sort_key(&summary.group);
-        return filter_and_paginate(summaries, &request, GroupSummary::is_unhealthy, key, |summary| {
-            summary.to_proto()
-        });
+        return filter_and_paginate(
+            summaries,
+            &request,
+            GroupSummary::is_unhealthy,
+            key,
+            |summary| summary.to_proto(),
+        );
     }
-    let remote_groups =
-        summaries.iter().map(|summary| summary.group.id).filter(|id| api.is_served_by_peer(*id));
+    let remote_groups = summaries
+        .iter()
+        .map(|summary| summary.group.id)
+        .filter(|id| api.is_served_by_peer(*id));
     let remote_groups: BTreeSet<_> = remote_groups.map(|id| id.to_string()).collect();
     let mut list = ListGroupsResponse {
         groups: summaries.iter().map(GroupSummary::to_proto).collect(),
         ..Default::default()
     };
     // Peers may see different groups as unhealthy, so fetch their whole lists and paginate here.
-    let unpaged =
-        ListGroupsRequest { unhealthy: false, page_size: 0, page_token: String::new(), ..request.clone() };
-    api.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list).await;
+    let unpaged = ListGroupsRequest {
+        unhealthy: false,
+        page_size: 0,
+        page_token: String::new(),
+        ..request.clone()
+    };
+    api.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list)
+        .await;
     let is_unhealthy = |group: &Group| group.state() != GroupState::Healthy;
     let key = |group: &Group| [&group.customer, "/", &group.name].concat();
     filter_and_paginate(list.groups, &request, is_unhealthy, key, |group| group)

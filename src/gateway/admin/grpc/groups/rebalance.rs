@@ -10,10 +10,20 @@ pub(super) async fn rebalance_group(
     request: &RebalanceGroupRequest,
 ) -> Result<RebalanceGroupResponse, Problem> {
     let group = api.find_group(&request.group).await?.id;
-    let filter = SessionFilter { group: Some(group), limit: usize::MAX, ..Default::default() };
+    let filter = SessionFilter {
+        group: Some(group),
+        limit: usize::MAX,
+        ..Default::default()
+    };
     let (open, _) = api.store.sessions(filter).await?;
-    let count = api.context.registry.rebalance(group, &open, request.dry_run);
-    let mut response = RebalanceGroupResponse { count, unreachable: Vec::new() };
+    let count = api
+        .context
+        .registry
+        .rebalance(group, &open, request.dry_run);
+    let mut response = RebalanceGroupResponse {
+        count,
+        unreachable: Vec::new(),
+    };
     if let Some(mut fanout) = api.fanout.clone() {
         // An old process cannot tell, and would close all of its sessions.
         fanout.includes_predecessors &= !api.context.registry.is_balanced(group);

@@ -22,29 +22,45 @@ pub(super) async fn recover_group(
 ) -> Result<RecoverGroupResponse, Problem> {
     let started = Instant::now();
     let group = api.find_group(&request.group).await?;
-    let agents = api.store.checked_for_group(&group)?.agents().list_in_group(group.id).await?;
+    let agents = api
+        .store
+        .checked_for_group(&group)?
+        .agents()
+        .list_in_group(group.id)
+        .await?;
     let handle = api.context.control.group(group.id);
     let is_conclusive = |controller: &GroupController| {
         let evidence = controller.evidence();
         evidence.is_complete || evidence.has_quorum()
     };
-    handle.wait_until(started + INQUIRY_TIMEOUT, is_conclusive).await;
+    handle
+        .wait_until(started + INQUIRY_TIMEOUT, is_conclusive)
+        .await;
     let evidence = handle.read(GroupController::evidence);
     let seed = evidence.admin_seed(find_preferred(&request.agent, &agents, &evidence)?)?;
     if !evidence.is_complete {
-        let message =
-            "another gateway has not said which of the group's agents it can reach; try again shortly";
-        return Err(Problem::new(Code::Unavailable, "gateway_not_responding", message));
+        let message = "another gateway has not said which of the group's agents it can reach; try again shortly";
+        return Err(Problem::new(
+            Code::Unavailable,
+            "gateway_not_responding",
+            message,
+        ));
     }
     let installed = handle.read(GroupController::installed_revision);
-    let members = agents.iter().filter(|agent| evidence.site.membership.contains(agent.id));
+    let members = agents
+        .iter()
+        .filter(|agent| evidence.site.membership.contains(agent.id));
     let plan = RecoverGroupResponse {
         recovered: false,
         survivor: seed.to_string(),
-        behind: evidence.report(seed).is_some_and(|report| report.replicated_config.revision < installed),
+        behind: evidence
+            .report(seed)
+            .is_some_and(|report| report.replicated_config.revision < installed),
         acknowledged_revision: installed,
         epoch: evidence.site.membership.set.epoch,
-        agents: members.map(|agent| describe_agent(agent, &evidence)).collect(),
+        agents: members
+            .map(|agent| describe_agent(agent, &evidence))
+            .collect(),
     };
     if request.dry_run {
         return Ok(plan);
@@ -54,18 +70,29 @@ pub(super) async fn recover_group(
         let message = "the group changed while its recovery was being prepared; try again shortly";
         return Err(Problem::new(Code::Unavailable, "recovering", message));
     };
-    api.audit.record_old_value(format_args!("epoch {}", plan.epoch));
-    api.audit.record_new_value(format_args!("epoch {}, only voter {seed}", grant.epoch));
-    let has_started = |controller: &GroupController| controller.site().membership.set.epoch >= grant.epoch;
-    if !handle.wait_until(started + RECOVERY_TIMEOUT, has_started).await {
-        let message =
-            format!("agent {seed} has not taken over yet, but may still do so; check the group's status");
+    api.audit
+        .record_old_value(format_args!("epoch {}", plan.epoch));
+    api.audit
+        .record_new_value(format_args!("epoch {}, only voter {seed}", grant.epoch));
+    let has_started =
+        |controller: &GroupController| controller.site().membership.set.epoch >= grant.epoch;
+    if !handle
+        .wait_until(started + RECOVERY_TIMEOUT, has_started)
+        .await
+    {
+        let message = format!(
+            "agent {seed} has not taken over yet, but may still do so; check the group's status"
+        );
         return Err(Problem {
             maybe_applied: true,
             ..Problem::new(Code::DeadlineExceeded, "timeout", message)
         });
     }
-    Ok(RecoverGroupResponse { recovered: true, epoch: grant.epoch, ..plan })
+    Ok(RecoverGroupResponse {
+        recovered: true,
+        epoch: grant.epoch,
+        ..plan
+    })
 }
 
 /// Resolves the agent that the request names, if any. Of several namesakes, a connected one is meant.
@@ -77,14 +104,22 @@ fn find_preferred(
     if text.is_empty() {
         return Ok(None);
     }
-    let named = agents.iter().filter(|agent| agent.name.as_str() == text || agent.id.to_string() == text);
-    let (connected, offline): (Vec<AgentId>, Vec<AgentId>) =
-        named.map(|agent| agent.id).partition(|agent| evidence.contacts.contains_key(agent));
+    let named = agents
+        .iter()
+        .filter(|agent| agent.name.as_str() == text || agent.id.to_string() == text);
+    let (connected, offline): (Vec<AgentId>, Vec<AgentId>) = named
+        .map(|agent| agent.id)
+        .partition(|agent| evidence.contacts.contains_key(agent));
     if connected.len() > 1 {
         let candidates: Vec<String> = connected.iter().map(ToString::to_string).collect();
         return Err(Problem::ambiguous("agent", text, &candidates));
     }
-    connected.into_iter().chain(offline).next().map(Some).ok_or_else(|| Problem::not_found("agent", text))
+    connected
+        .into_iter()
+        .chain(offline)
+        .next()
+        .map(Some)
+        .ok_or_else(|| Problem::not_found("agent", text))
 }
 
 fn describe_agent(agent: &AgentRecord, evidence: &Evidence) -> RecoveryCandidate {

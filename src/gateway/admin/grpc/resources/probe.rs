@@ -24,28 +24,52 @@ pub(crate) async fn test_resource(
     if !view.resources.contains_key(&name) {
         return Err(Problem::not_found("resource", name.as_str()));
     }
-    let mut probes: BTreeMap<_, _> =
-        probe_resource(&api.context.registry, group.id, &name).await.into_iter().collect();
-    let results = view.members.iter().filter(|(id, _)| view.selects(**id, &name)).map(|(id, member)| {
-        let agent_id = id.to_string();
-        let agent_name = member.name.clone();
-        let Some(probe) = probes.remove(id) else {
-            let message = "the agent is not connected to this gateway".to_owned();
-            return ProbeResult {
+    let mut probes: BTreeMap<_, _> = probe_resource(&api.context.registry, group.id, &name)
+        .await
+        .into_iter()
+        .collect();
+    let results = view
+        .members
+        .iter()
+        .filter(|(id, _)| view.selects(**id, &name))
+        .map(|(id, member)| {
+            let agent_id = id.to_string();
+            let agent_name = member.name.clone();
+            let Some(probe) = probes.remove(id) else {
+                let message = "the agent is not connected to this gateway".to_owned();
+                return ProbeResult {
+                    agent_id,
+                    agent_name,
+                    result: NO_TUNNEL.to_owned(),
+                    message,
+                    duration: None,
+                };
+            };
+            // The agent's result is untrusted, so accept only a short identifier.
+            let is_identifier = probe.result.len() <= 20
+                && probe
+                    .result
+                    .bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+            let result = if is_identifier {
+                probe.result
+            } else {
+                "unknown".to_owned()
+            };
+            let message = truncate(&probe.detail, MAX_MESSAGE_BYTES).into();
+            let duration = Duration::from_micros(probe.duration_us)
+                .min(MAX_PROBE_DURATION)
+                .try_into()
+                .ok();
+            ProbeResult {
                 agent_id,
                 agent_name,
-                result: NO_TUNNEL.to_owned(),
+                result,
                 message,
-                duration: None,
-            };
-        };
-        // The agent's result is untrusted, so accept only a short identifier.
-        let is_identifier = probe.result.len() <= 20
-            && probe.result.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-        let result = if is_identifier { probe.result } else { "unknown".to_owned() };
-        let message = truncate(&probe.detail, MAX_MESSAGE_BYTES).into();
-        let duration = Duration::from_micros(probe.duration_us).min(MAX_PROBE_DURATION).try_into().ok();
-        ProbeResult { agent_id, agent_name, result, message, duration }
-    });
-    Ok(TestResourceResponse { results: results.collect() })
+                duration,
+            }
+        });
+    Ok(TestResourceResponse {
+        results: results.collect(),
+    })
 }

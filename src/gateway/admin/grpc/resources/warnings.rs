@@ -16,11 +16,15 @@ pub(super) fn agent_selection_warnings(
             "no agent in the group matches the agent selector ({selector}), so sessions fail until one does"
         )];
     }
-    let exists =
-        |listed: &AgentRef| view.members.iter().any(|(id, member)| listed.matches(*id, &member.name));
+    let exists = |listed: &AgentRef| {
+        view.members
+            .iter()
+            .any(|(id, member)| listed.matches(*id, &member.name))
+    };
     let unknown = selector.names.iter().filter(|listed| !exists(listed));
-    let mut warnings: Vec<_> =
-        unknown.map(|listed| format!("agent `{listed}` is not in the group")).collect();
+    let mut warnings: Vec<_> = unknown
+        .map(|listed| format!("agent `{listed}` is not in the group"))
+        .collect();
     if let Some(target) = resource.targets().find(|target| target.is_host_relative())
         && selected > 1
     {

@@ -2,7 +2,9 @@
 
 use axum::http::Uri;
 use tracing::warn;
-use warren_api::v1::{BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, ListSessionsRequest};
+use warren_api::v1::{
+    BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, ListSessionsRequest,
+};
 use warren_proxy::{registry::RoutingTable, sessions::SessionFilter};
 use warren_store::GroupRecord;
 
@@ -21,15 +23,33 @@ pub(super) async fn terminate(
             "set at least one of `group`, `resource`, `agent`, `caller` and `outdated`",
         ));
     }
-    let BatchTerminateSessionsRequest { group, resource, agent, caller, outdated, dry_run } = request.clone();
-    let list = ListSessionsRequest { group, resource, agent, caller, outdated, ..Default::default() };
-    let filter = SessionFilter { limit: usize::MAX, ..build_session_filter(api, &list).await? };
+    let BatchTerminateSessionsRequest {
+        group,
+        resource,
+        agent,
+        caller,
+        outdated,
+        dry_run,
+    } = request.clone();
+    let list = ListSessionsRequest {
+        group,
+        resource,
+        agent,
+        caller,
+        outdated,
+        ..Default::default()
+    };
+    let filter = SessionFilter {
+        limit: usize::MAX,
+        ..build_session_filter(api, &list).await?
+    };
     let (sessions, _) = api.store.sessions(filter).await?;
     let detail = format!("terminated by {user}");
     let mut response = BatchTerminateSessionsResponse::default();
     // A forwarded session counts at the gateway that knows its agent.
     for session in sessions.iter().filter(|session| session.member.is_some()) {
-        response.count += u32::from(dry_run || api.context.registry.reset_session(session, &detail));
+        response.count +=
+            u32::from(dry_run || api.context.registry.reset_session(session, &detail));
     }
     if let Some(mut fanout) = api.fanout.clone() {
         fanout.head.uri = Uri::from_static(GRPC_PATH);
@@ -47,7 +67,10 @@ pub(in crate::grpc) async fn count_left_behind(
     before: &RoutingTable,
 ) -> u32 {
     let after = api.routing_table(group);
-    let mut kept = before.resources.iter().filter_map(|(name, old)| Some((old, after.resources.get(name)?)));
+    let mut kept = before
+        .resources
+        .iter()
+        .filter_map(|(name, old)| Some((old, after.resources.get(name)?)));
     if kept.all(|(old, new)| new.has_targets(&old.targets)) {
         return 0;
     }
@@ -57,21 +80,44 @@ pub(in crate::grpc) async fn count_left_behind(
 /// Counts the outdated sessions of a group, or of all groups if `group` is empty. The change that they have missed has
 /// succeeded, so an error is only logged.
 pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: String) -> u32 {
-    let request =
-        BatchTerminateSessionsRequest { group, outdated: true, dry_run: true, ..Default::default() };
+    let request = BatchTerminateSessionsRequest {
+        group,
+        outdated: true,
+        dry_run: true,
+        ..Default::default()
+    };
     match Box::pin(terminate(api, "", &request)).await {
         Ok(response) => response.count,
         Err(problem) => {
-            warn!(error = problem.message, "failed to count the sessions on old targets");
+            warn!(
+                error = problem.message,
+                "failed to count the sessions on old targets"
+            );
             0
         }
     }
 }
 
 pub(super) fn describe_filters(request: &BatchTerminateSessionsRequest) -> String {
-    let BatchTerminateSessionsRequest { group, resource, agent, caller, outdated, .. } = request;
-    let named = [("group", group), ("resource", resource), ("agent", agent), ("caller", caller)];
-    let set =
-        named.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| format!("{key} {value}"));
-    set.chain(outdated.then(|| "outdated".to_owned())).collect::<Vec<_>>().join(", ")
+    let BatchTerminateSessionsRequest {
+        group,
+        resource,
+        agent,
+        caller,
+        outdated,
+        ..
+    } = request;
+    let named = [
+        ("group", group),
+        ("resource", resource),
+        ("agent", agent),
+        ("caller", caller),
+    ];
+    let set = named
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(key, value)| format!("{key} {value}"));
+    set.chain(outdated.then(|| "outdated".to_owned()))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -23,13 +23,23 @@ impl GatewayHandles {
     ) -> Session {
         let group = groups.get(&record.group);
         // Sessions without attempts are common in long lists, and need no agent names.
-        let names = if record.attempts.is_empty() { BTreeMap::new() } else { self.agent_names(record.group) };
+        let names = if record.attempts.is_empty() {
+            BTreeMap::new()
+        } else {
+            self.agent_names(record.group)
+        };
         let mut session = Session {
             group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
             resource: record.resource.to_string(),
             caller_address: record.caller.to_string(),
-            caller_name: record.caller_name.map(|name| name.to_string()).unwrap_or_default(),
-            agent_id: record.member.map(|member| member.to_string()).unwrap_or_default(),
+            caller_name: record
+                .caller_name
+                .map(|name| name.to_string())
+                .unwrap_or_default(),
+            agent_id: record
+                .member
+                .map(|member| member.to_string())
+                .unwrap_or_default(),
             agent_name: record.member_name,
             targets: record.targets.to_vec(),
             start_time: to_timestamp(record.opened),
@@ -38,7 +48,11 @@ impl GatewayHandles {
             bytes_to_caller: record.bytes_down,
             outcome: record.outcome.as_str().to_owned(),
             message: record.detail,
-            attempts: record.attempts.into_iter().map(|attempt| attempt_to_proto(attempt, &names)).collect(),
+            attempts: record
+                .attempts
+                .into_iter()
+                .map(|attempt| attempt_to_proto(attempt, &names))
+                .collect(),
             trace_id: TraceId(record.trace).to_string(),
             gateway: self.gateway.to_string(),
             id: record.id.to_string(),
@@ -63,9 +77,14 @@ impl GatewayHandles {
 
     /// Returns the names of a group's agents, from its replicated state and from the enrollment records.
     fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, String> {
-        let view = self.registry.group(group).and_then(|observed| observed.view.clone());
-        let members =
-            view.iter().flat_map(|view| &view.members).map(|(id, member)| (*id, member.name.clone()));
+        let view = self
+            .registry
+            .group(group)
+            .and_then(|observed| observed.view.clone());
+        let members = view
+            .iter()
+            .flat_map(|view| &view.members)
+            .map(|(id, member)| (*id, member.name.clone()));
         members
             .chain(
                 self.registry
@@ -78,9 +97,15 @@ impl GatewayHandles {
     }
 }
 
-fn attempt_to_proto(attempt: sessions::SessionAttempt, names: &BTreeMap<AgentId, String>) -> Attempt {
-    let mut candidates: Vec<_> =
-        attempt.candidates.into_iter().map(|record| candidate_to_proto(record, names)).collect();
+fn attempt_to_proto(
+    attempt: sessions::SessionAttempt,
+    names: &BTreeMap<AgentId, String>,
+) -> Attempt {
+    let mut candidates: Vec<_> = attempt
+        .candidates
+        .into_iter()
+        .map(|record| candidate_to_proto(record, names))
+        .collect();
     candidates.sort_by(|one, other| one.agent_name.cmp(&other.agent_name));
     Attempt {
         agent_id: attempt.chosen.to_string(),
@@ -94,7 +119,9 @@ fn attempt_to_proto(attempt: sessions::SessionAttempt, names: &BTreeMap<AgentId,
 }
 
 fn to_timestamp(at: SystemTime) -> Option<time::Timestamp> {
-    let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = at
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     time::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -104,6 +131,9 @@ fn candidate_to_proto(candidate: CandidateRecord, names: &BTreeMap<AgentId, Stri
         agent_name: names.get(&candidate.member).cloned().unwrap_or_default(),
         score: candidate.score,
         sessions: candidate.sessions,
-        exclusion_reason: candidate.excluded.map(|reason| reason.into_str().to_owned()).unwrap_or_default(),
+        exclusion_reason: candidate
+            .excluded
+            .map(|reason| reason.into_str().to_owned())
+            .unwrap_or_default(),
     }
 }

@@ -15,10 +15,20 @@ const MAX_INTERVALS: u64 = 200;
 /// Turns `filter` into one that counts the sessions of the latest intervals.
 pub(super) fn counting_filter(filter: &SessionFilter, interval_s: NonZeroU64) -> SessionFilter {
     let end = filter.until.unwrap_or_else(SystemTime::now);
-    let last = end.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() / interval_s;
+    let last = end
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+        / interval_s;
     let start_s = last.saturating_sub(MAX_INTERVALS - 1) * interval_s.get();
-    let since = filter.since.max(Some(SystemTime::UNIX_EPOCH + Duration::from_secs(start_s)));
-    SessionFilter { since, count_interval_s: Some(interval_s), ..filter.clone() }
+    let since = filter
+        .since
+        .max(Some(SystemTime::UNIX_EPOCH + Duration::from_secs(start_s)));
+    SessionFilter {
+        since,
+        count_interval_s: Some(interval_s),
+        ..filter.clone()
+    }
 }
 
 pub(super) fn counts_to_proto(counts: SessionCounts) -> Vec<SessionCount> {
@@ -36,7 +46,9 @@ pub(super) fn sum_counts(counts: impl Iterator<Item = SessionCount>) -> Vec<Sess
     for next in counts {
         let key = (time::to_millis(next.start_time), next.outcome.clone());
         let count = next.count;
-        sums.entry(key).and_modify(|sum| sum.count = sum.count.saturating_add(count)).or_insert(next);
+        sums.entry(key)
+            .and_modify(|sum| sum.count = sum.count.saturating_add(count))
+            .or_insert(next);
     }
     sums.into_values().collect()
 }

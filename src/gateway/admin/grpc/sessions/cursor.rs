@@ -20,16 +20,20 @@ impl SessionCursor {
 
     /// Advances the cursor past the sessions in `page`.
     pub(super) fn advance_past(&mut self, page: &[Session]) {
-        self.0.extend(
-            page.iter()
-                .filter_map(|session| Some((session.gateway.parse().ok()?, session_position(session)?))),
-        );
+        self.0.extend(page.iter().filter_map(|session| {
+            Some((session.gateway.parse().ok()?, session_position(session)?))
+        }));
     }
 }
 
 fn session_position(session: &Session) -> Option<SessionListPosition> {
-    let Ok(SessionRef::Number { number, .. }) = session.id.parse() else { return None };
-    Some(SessionListPosition { id: number, closed_ms: time::to_millis(session.end_time) })
+    let Ok(SessionRef::Number { number, .. }) = session.id.parse() else {
+        return None;
+    };
+    Some(SessionListPosition {
+        id: number,
+        closed_ms: time::to_millis(session.end_time),
+    })
 }
 
 impl FromStr for SessionCursor {
@@ -41,7 +45,10 @@ impl FromStr for SessionCursor {
             let (id, closed_ms) = rest.split_once('.')?;
             Some((
                 gateway.parse().ok()?,
-                SessionListPosition { id: id.parse().ok()?, closed_ms: closed_ms.parse().ok()? },
+                SessionListPosition {
+                    id: id.parse().ok()?,
+                    closed_ms: closed_ms.parse().ok()?,
+                },
             ))
         };
         let positions: Option<_> = text.split_terminator('_').map(parse_entry).collect();
@@ -54,7 +61,9 @@ impl fmt::Display for SessionCursor {
         let parts = self
             .0
             .iter()
-            .map(|(gateway, SessionListPosition { id, closed_ms })| format!("{gateway}.{id}.{closed_ms}"));
+            .map(|(gateway, SessionListPosition { id, closed_ms })| {
+                format!("{gateway}.{id}.{closed_ms}")
+            });
         f.write_str(&parts.collect::<Vec<_>>().join("_"))
     }
 }
@@ -66,8 +75,11 @@ mod tests {
     #[test]
     fn cursor_points_at_last_listed_session_and_round_trips() {
         let gateway = GatewayId::from_random(1);
-        let session =
-            |id: &str| Session { id: id.into(), gateway: gateway.to_string(), ..Session::default() };
+        let session = |id: &str| Session {
+            id: id.into(),
+            gateway: gateway.to_string(),
+            ..Session::default()
+        };
         let mut cursor = SessionCursor::default();
         cursor.advance_past(&["3", "2"].map(session));
         assert_eq!(cursor.position(gateway).map(|mark| mark.id), Some(2));

@@ -49,9 +49,21 @@ mod tests {
     fn parses_number_qualified_number_and_trace_id() {
         let gateway = Some(GatewayId::from_random(3));
         let text = format!("7@{}", GatewayId::from_random(3));
-        assert_eq!(text.parse::<SessionRef>().unwrap(), SessionRef::Number { number: 7, gateway });
-        assert_eq!("7".parse::<SessionRef>().unwrap(), SessionRef::Number { number: 7, gateway: None });
-        assert_eq!("07".repeat(16).parse::<SessionRef>().unwrap(), SessionRef::Trace(TraceId([7; 16])));
+        assert_eq!(
+            text.parse::<SessionRef>().unwrap(),
+            SessionRef::Number { number: 7, gateway }
+        );
+        assert_eq!(
+            "7".parse::<SessionRef>().unwrap(),
+            SessionRef::Number {
+                number: 7,
+                gateway: None
+            }
+        );
+        assert_eq!(
+            "07".repeat(16).parse::<SessionRef>().unwrap(),
+            SessionRef::Trace(TraceId([7; 16]))
+        );
         for text in ["", "@", "7@", "7@gwy", "x", "-7", &format!("{text}@")] {
             assert!(text.parse::<SessionRef>().is_err(), "{text}");
         }

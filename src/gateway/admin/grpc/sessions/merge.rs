@@ -29,7 +29,11 @@ pub(super) fn merge_peer_sessions(
     // Merge instead of sorting: the next page relies on each gateway's own order.
     let merged = iter::from_fn(|| {
         remote
-            .next_if(|other| local.peek().is_none_or(|next_local| key(other) < key(next_local)))
+            .next_if(|other| {
+                local
+                    .peek()
+                    .is_none_or(|next_local| key(other) < key(next_local))
+            })
             .or_else(|| local.next())
     });
     list.sessions = merged.take(limit).collect();
@@ -37,7 +41,12 @@ pub(super) fn merge_peer_sessions(
 
 /// Picks one of two records of the same session: the one that lists connection attempts, or else the newer.
 pub(super) fn pick_fuller_record(one: Option<Session>, other: Session) -> Session {
-    let rank = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
+    let rank = |session: &Session| {
+        (
+            !session.attempts.is_empty(),
+            time::to_millis(session.start_time),
+        )
+    };
     match one {
         Some(one) if rank(&one) >= rank(&other) => one,
         _ => other,
@@ -78,38 +87,79 @@ mod tests {
     }
 
     fn list(sessions: Vec<Session>, total_open: u64) -> ListSessionsResponse {
-        ListSessionsResponse { sessions, total_open, ..Default::default() }
+        ListSessionsResponse {
+            sessions,
+            total_open,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn merge_sorts_open_before_closed_and_newest_first() {
-        let mut all = list(vec![session("1@a", 30, 0), session("2@a", 10, 0), session("3@a", 5, 20)], 2);
-        let remote =
-            vec![session("1@b", 40, 0), session("2@b", 20, 0), session("3@b", 1, 50), session("4@b", 2, 10)];
+        let mut all = list(
+            vec![
+                session("1@a", 30, 0),
+                session("2@a", 10, 0),
+                session("3@a", 5, 20),
+            ],
+            2,
+        );
+        let remote = vec![
+            session("1@b", 40, 0),
+            session("2@b", 20, 0),
+            session("3@b", 1, 50),
+            session("4@b", 2, 10),
+        ];
         merge_peer_sessions(&mut all, list(remote, 7), 6);
-        let ids: Vec<_> = all.sessions.iter().map(|session| session.id.as_str()).collect();
-        assert_eq!(ids, ["1@b", "1@a", "2@b", "2@a", "3@b", "3@a"], "the list is cut at the limit");
+        let ids: Vec<_> = all
+            .sessions
+            .iter()
+            .map(|session| session.id.as_str())
+            .collect();
+        assert_eq!(
+            ids,
+            ["1@b", "1@a", "2@b", "2@a", "3@b", "3@a"],
+            "the list is cut at the limit"
+        );
         assert_eq!(all.total_open, 9);
     }
 
     #[test]
     fn record_with_attempts_is_preferred() {
-        let attempted = Session { attempts: vec![Default::default()], ..session("tried", 1, 0) };
+        let attempted = Session {
+            attempts: vec![Default::default()],
+            ..session("tried", 1, 0)
+        };
         let forwarded = || session("passed-on", 2, 0);
-        assert_eq!(pick_fuller_record(Some(attempted.clone()), forwarded()).id, "tried");
+        assert_eq!(
+            pick_fuller_record(Some(attempted.clone()), forwarded()).id,
+            "tried"
+        );
         assert_eq!(pick_fuller_record(Some(forwarded()), attempted).id, "tried");
-        assert_eq!(pick_fuller_record(Some(session("older", 1, 0)), forwarded()).id, "passed-on");
+        assert_eq!(
+            pick_fuller_record(Some(session("older", 1, 0)), forwarded()).id,
+            "passed-on"
+        );
         assert_eq!(pick_fuller_record(None, forwarded()).id, "passed-on");
     }
 
     #[test]
     fn not_found_requires_response_from_every_gateway() {
-        let unknown = PeerFailure { reason: Some("unknown_session".into()), message: "there is none".into() };
+        let unknown = PeerFailure {
+            reason: Some("unknown_session".into()),
+            message: "there is none".into(),
+        };
         let mut failures = PeerFailures::from([(GatewayId::from_random(1), unknown)]);
-        assert_eq!(session_not_found_error("7", &failures).reason, "unknown_session");
+        assert_eq!(
+            session_not_found_error("7", &failures).reason,
+            "unknown_session"
+        );
         failures.insert(
             GatewayId::from_random(2),
-            PeerFailure { reason: None, message: "no tunnel to it".into() },
+            PeerFailure {
+                reason: None,
+                message: "no tunnel to it".into(),
+            },
         );
         let problem = session_not_found_error("7", &failures);
         assert!(problem.reason == "unreachable" && problem.message.contains("no tunnel to it"));

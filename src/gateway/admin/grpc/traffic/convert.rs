@@ -8,8 +8,8 @@ use warren_api::{
 };
 use warren_core::id::{AgentId, Name};
 use warren_proxy::sessions::traffic::{
-    CurrentCounts, EdgeCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure, Timeline,
-    TrafficCounts, TrafficSeries,
+    CurrentCounts, EdgeCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure,
+    Timeline, TrafficCounts, TrafficSeries,
 };
 use warren_store::{AgentRecord, GroupRecord};
 
@@ -47,7 +47,11 @@ pub(super) const fn range(range: TrafficRange) -> HistoryRange {
 
 fn per_second(count: impl Into<u64>, seconds: u64) -> f64 {
     let count: u64 = count.into();
-    if seconds == 0 { 0.0 } else { count as f64 / seconds as f64 }
+    if seconds == 0 {
+        0.0
+    } else {
+        count as f64 / seconds as f64
+    }
 }
 
 pub(super) fn rates(current: CurrentCounts, window_s: u64) -> TrafficRates {
@@ -73,16 +77,20 @@ pub(super) fn sum_steps<'a>(
     timeline: &Timeline,
 ) -> Vec<TrafficCounts> {
     let mut steps = vec![TrafficCounts::default(); timeline.steps];
-    all.into_iter().for_each(|series| series.add_to(range, timeline, &mut steps));
+    all.into_iter()
+        .for_each(|series| series.add_to(range, timeline, &mut steps));
     steps
 }
 
 pub(super) fn series(steps: &[TrafficCounts], timeline: &Timeline) -> v1::TrafficSeries {
     let rates = |count: fn(&TrafficCounts) -> u64| -> Vec<f64> {
         let steps = steps.iter().enumerate();
-        steps.map(|(index, step)| per_second(count(step), timeline.recorded_s(index, 1))).collect()
+        steps
+            .map(|(index, step)| per_second(count(step), timeline.recorded_s(index, 1)))
+            .collect()
     };
-    let total = |count: fn(&TrafficCounts) -> u64| steps.iter().map(count).fold(0, u64::saturating_add);
+    let total =
+        |count: fn(&TrafficCounts) -> u64| steps.iter().map(count).fold(0, u64::saturating_add);
     v1::TrafficSeries {
         sessions: rates(|step| step.session_seconds.into()),
         opened_per_second: rates(|step| step.opened.into()),
@@ -101,9 +109,15 @@ pub(super) fn series(steps: &[TrafficCounts], timeline: &Timeline) -> v1::Traffi
 pub(super) fn sparkline(steps: &[TrafficCounts], timeline: &Timeline) -> Vec<f64> {
     let width = (steps.len() / SPARKLINE_POINTS).max(1);
     let points = steps.chunks(width).enumerate().map(|(index, chunk)| {
-        let bytes = chunk.iter().flat_map(|step| [step.bytes_to_target, step.bytes_to_caller]);
+        let bytes = chunk
+            .iter()
+            .flat_map(|step| [step.bytes_to_target, step.bytes_to_caller]);
         // Whole numbers keep a page of sparklines small.
-        per_second(bytes.fold(0, u64::saturating_add), timeline.recorded_s(index * width, width)).ceil()
+        per_second(
+            bytes.fold(0, u64::saturating_add),
+            timeline.recorded_s(index * width, width),
+        )
+        .ceil()
     });
     points.collect()
 }
@@ -112,7 +126,9 @@ pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -
     let (kind, what) = match marker.change {
         GroupChange::AgentOnline(_) => (MarkerKind::AgentOnline, "came online"),
         GroupChange::AgentOffline(_) => (MarkerKind::AgentOffline, "went offline"),
-        GroupChange::AgentDrained(_) => (MarkerKind::AgentDrained, "stopped accepting new sessions"),
+        GroupChange::AgentDrained(_) => {
+            (MarkerKind::AgentDrained, "stopped accepting new sessions")
+        }
         GroupChange::AgentResumed(_) => (MarkerKind::AgentResumed, "accepts sessions again"),
         GroupChange::LeaderChanged(_) => (MarkerKind::LeaderChanged, "became the leader"),
         GroupChange::ConfigChanged(_) => (MarkerKind::ConfigChanged, "config changed to revision"),
@@ -133,7 +149,11 @@ pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -
     } else if let Some(id) = marker.change.agent() {
         converted.agent_id = id.to_string();
         converted.agent_name = names.get(id);
-        let agent = if converted.agent_name.is_empty() { &converted.agent_id } else { &converted.agent_name };
+        let agent = if converted.agent_name.is_empty() {
+            &converted.agent_id
+        } else {
+            &converted.agent_name
+        };
         converted.message = format!("{agent} {what}");
     }
     converted
@@ -153,12 +173,19 @@ pub(super) fn failure(
         source: source.into(),
         group: group.map(GroupRecord::label).unwrap_or_default(),
         group_id: group.map(|group| group.id.to_string()).unwrap_or_default(),
-        resource: failure.resource.as_ref().map(ToString::to_string).unwrap_or_default(),
+        resource: failure
+            .resource
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         reason: failure.reason.clone(),
         message: failure.message.clone(),
         count: failure.count,
         last_time: time::from_millis(failure.last_ms),
-        session_id: failure.session.map(|number| traffic.session_id(number)).unwrap_or_default(),
+        session_id: failure
+            .session
+            .map(|number| traffic.session_id(number))
+            .unwrap_or_default(),
         actor: failure.actor.as_deref().unwrap_or_default().to_owned(),
     }
 }

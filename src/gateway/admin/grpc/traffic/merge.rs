@@ -17,14 +17,25 @@ pub(super) fn add_group_traffic(own: &mut GroupTraffic, peer: GroupTraffic) {
     let offset = step_offset(own.start_time, peer.start_time, own.step);
     keep_earlier(&mut own.recorded_since_time, peer.recorded_since_time);
     add_rates(&mut own.rates, peer.rates);
-    add_series(own.total.get_or_insert_default(), &peer.total.unwrap_or_default(), offset);
+    add_series(
+        own.total.get_or_insert_default(),
+        &peer.total.unwrap_or_default(),
+        offset,
+    );
     for series in &peer.agents {
-        let known = own.agents.iter().position(|known| known.agent_id == series.agent_id);
+        let known = own
+            .agents
+            .iter()
+            .position(|known| known.agent_id == series.agent_id);
         let index = known.unwrap_or(own.agents.len());
         if known.is_none() {
             let agent_id = series.agent_id.clone();
             let agent_name = series.agent_name.clone();
-            own.agents.push(TrafficSeries { agent_id, agent_name, ..Default::default() });
+            own.agents.push(TrafficSeries {
+                agent_id,
+                agent_name,
+                ..Default::default()
+            });
         }
         add_series(&mut own.agents[index], series, offset);
     }
@@ -49,7 +60,10 @@ pub(super) fn step_offset(
     peer: Option<Timestamp>,
     step: Option<time::Duration>,
 ) -> isize {
-    let later_s = peer.unwrap_or_default().seconds.saturating_sub(own.unwrap_or_default().seconds);
+    let later_s = peer
+        .unwrap_or_default()
+        .seconds
+        .saturating_sub(own.unwrap_or_default().seconds);
     isize::try_from(later_s / step.unwrap_or_default().seconds.max(1)).unwrap_or(isize::MAX)
 }
 
@@ -57,8 +71,16 @@ pub(super) fn add_series(own: &mut TrafficSeries, peer: &TrafficSeries, offset: 
     add_values(&mut own.sessions, &peer.sessions, offset);
     add_values(&mut own.opened_per_second, &peer.opened_per_second, offset);
     add_values(&mut own.failed_per_second, &peer.failed_per_second, offset);
-    add_values(&mut own.to_target_bytes_per_second, &peer.to_target_bytes_per_second, offset);
-    add_values(&mut own.to_caller_bytes_per_second, &peer.to_caller_bytes_per_second, offset);
+    add_values(
+        &mut own.to_target_bytes_per_second,
+        &peer.to_target_bytes_per_second,
+        offset,
+    );
+    add_values(
+        &mut own.to_caller_bytes_per_second,
+        &peer.to_caller_bytes_per_second,
+        offset,
+    );
     own.opened = own.opened.saturating_add(peer.opened);
     own.failed = own.failed.saturating_add(peer.failed);
     own.bytes_to_target = own.bytes_to_target.saturating_add(peer.bytes_to_target);
@@ -73,19 +95,27 @@ pub(super) fn add_values(own: &mut Vec<f64>, peer: &[f64], offset: isize) {
     // A peer that is about to start the last step is assumed to keep its rate, so that the chart has no dip.
     let assumed = peer.last().filter(|_| offset == -1);
     for (index, value) in peer.iter().chain(assumed).enumerate() {
-        if let Some(sum) = index.checked_add_signed(offset).and_then(|index| own.get_mut(index)) {
+        if let Some(sum) = index
+            .checked_add_signed(offset)
+            .and_then(|index| own.get_mut(index))
+        {
             *sum += value;
         }
     }
 }
 
 pub(super) fn keep_earlier(own: &mut Option<Timestamp>, peer: Option<Timestamp>) {
-    *own = own.take().into_iter().chain(peer).min_by_key(|time| time.seconds);
+    *own = own
+        .take()
+        .into_iter()
+        .chain(peer)
+        .min_by_key(|time| time.seconds);
 }
 
 pub(super) fn add_markers(own: &mut Vec<Marker>, mut peer: Vec<Marker>) {
     let is_same = |a: &Marker, b: &Marker| {
-        (a.kind, &a.group_id, &a.agent_id, a.revision) == (b.kind, &b.group_id, &b.agent_id, b.revision)
+        (a.kind, &a.group_id, &a.agent_id, a.revision)
+            == (b.kind, &b.group_id, &b.agent_id, b.revision)
             && time::to_millis(a.time).abs_diff(time::to_millis(b.time)) <= SAME_CHANGE_WINDOW_MS
     };
     peer.retain(|marker| !own.iter().any(|known| is_same(known, marker)));
@@ -94,7 +124,8 @@ pub(super) fn add_markers(own: &mut Vec<Marker>, mut peer: Vec<Marker>) {
 
 pub(super) fn add_failures(own: &mut Vec<RecentFailure>, peer: Vec<RecentFailure>) {
     let is_same = |a: &RecentFailure, b: &RecentFailure| {
-        (a.source, &a.group_id, &a.resource, &a.reason) == (b.source, &b.group_id, &b.resource, &b.reason)
+        (a.source, &a.group_id, &a.resource, &a.reason)
+            == (b.source, &b.group_id, &b.resource, &b.reason)
     };
     for failure in peer {
         let Some(known) = own.iter_mut().find(|known| is_same(known, &failure)) else {
@@ -119,14 +150,24 @@ mod tests {
     use super::*;
 
     fn traffic(start_s: u64, agent: &str, marker_s: u64) -> GroupTraffic {
-        let series = TrafficSeries { sessions: vec![1.0, 2.0, 3.0], opened: 5, ..Default::default() };
+        let series = TrafficSeries {
+            sessions: vec![1.0, 2.0, 3.0],
+            opened: 5,
+            ..Default::default()
+        };
         let last_time = time::from_seconds(marker_s);
         GroupTraffic {
             start_time: time::from_seconds(start_s),
             step: Some(time::seconds(60)),
             total: Some(series.clone()),
-            agents: vec![TrafficSeries { agent_id: agent.into(), ..series }],
-            markers: vec![Marker { time: last_time, ..Default::default() }],
+            agents: vec![TrafficSeries {
+                agent_id: agent.into(),
+                ..series
+            }],
+            markers: vec![Marker {
+                time: last_time,
+                ..Default::default()
+            }],
             failures: vec![RecentFailure {
                 count: 2,
                 last_time,
@@ -139,9 +180,11 @@ mod tests {
 
     #[test]
     fn series_are_added_by_time() {
-        for (peer_start_s, expected) in
-            [(600, [2.0, 4.0, 6.0]), (660, [1.0, 3.0, 5.0]), (540, [3.0, 5.0, 6.0])]
-        {
+        for (peer_start_s, expected) in [
+            (600, [2.0, 4.0, 6.0]),
+            (660, [1.0, 3.0, 5.0]),
+            (540, [3.0, 5.0, 6.0]),
+        ] {
             let mut own = traffic(600, "a", 700);
             add_group_traffic(&mut own, traffic(peer_start_s, "a", 700));
             assert_eq!(own.total.unwrap().sessions, expected);
@@ -153,8 +196,18 @@ mod tests {
     fn change_that_two_gateways_saw_is_listed_once_and_failures_are_added() {
         let mut own = traffic(600, "a", 700);
         add_group_traffic(&mut own, traffic(600, "b", 702));
-        assert_eq!((own.markers.len(), &own.agents[1].sessions), (1, &vec![1.0, 2.0, 3.0]));
-        assert_eq!((own.failures.len(), own.failures[0].count, &*own.failures[0].message), (1, 4, "b"));
+        assert_eq!(
+            (own.markers.len(), &own.agents[1].sessions),
+            (1, &vec![1.0, 2.0, 3.0])
+        );
+        assert_eq!(
+            (
+                own.failures.len(),
+                own.failures[0].count,
+                &*own.failures[0].message
+            ),
+            (1, 4, "b")
+        );
         add_group_traffic(&mut own, traffic(600, "b", 760));
         assert_eq!(own.markers.len(), 2);
     }

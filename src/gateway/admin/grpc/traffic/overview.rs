@@ -45,14 +45,20 @@ pub(super) async fn load_traffic_overview(
 ) -> Result<Overview, Problem> {
     let filter = MetadataFilter::parse(&request.search, "", &[])?;
     let mut groups = api.store.groups().await?;
-    api.retain_customer_groups(&mut groups, &request.customer).await?;
-    groups.retain(|group| request.search.is_empty() || filter.matches(&group.label(), &group.metadata));
+    api.retain_customer_groups(&mut groups, &request.customer)
+        .await?;
+    groups.retain(|group| {
+        request.search.is_empty() || filter.matches(&group.label(), &group.metadata)
+    });
     let mut summaries = summarize_groups(api, groups).await?;
     let agents = api.store.agents().await?;
     let range = convert::range(request.range());
     let mut overview = local_totals(api, &summaries, &agents, &request);
     if let Some(fanout) = fanout {
-        let remote = summaries.iter().map(|summary| summary.group.id).filter(|id| api.is_served_by_peer(*id));
+        let remote = summaries
+            .iter()
+            .map(|summary| summary.group.id)
+            .filter(|id| api.is_served_by_peer(*id));
         let mut remote: BTreeSet<_> = remote.map(|id| id.to_string()).collect();
         overview.groups = local_activities(api, &summaries, range);
         // Peers may see different groups as unhealthy, so fetch all of their groups and paginate here.
@@ -65,8 +71,11 @@ pub(super) async fn load_traffic_overview(
         let on_response = |_, peer: Overview| add_peer_overview(&mut overview, peer, &mut remote);
         let failures = api.query_all_peers(&fanout, &unpaged, on_response).await?;
         overview.unreachable = unreachable_gateways(failures);
-        let mut all: Vec<_> =
-            overview.groups.drain(..).filter_map(|mut row| Some((row.group.take()?, row))).collect();
+        let mut all: Vec<_> = overview
+            .groups
+            .drain(..)
+            .filter_map(|mut row| Some((row.group.take()?, row)))
+            .collect();
         count_and_paginate(
             &mut overview,
             &mut all,
@@ -78,8 +87,13 @@ pub(super) async fn load_traffic_overview(
             },
             |(group, _)| [&group.customer, "/", &group.name].concat(),
         )?;
-        overview.groups =
-            all.into_iter().map(|(group, row)| GroupActivity { group: Some(group), ..row }).collect();
+        overview.groups = all
+            .into_iter()
+            .map(|(group, row)| GroupActivity {
+                group: Some(group),
+                ..row
+            })
+            .collect();
     } else {
         count_and_paginate(
             &mut overview,
@@ -110,29 +124,54 @@ fn local_totals(
     let traffic = api.store.traffic();
     let range = convert::range(request.range());
     let timeline = traffic.timeline(range);
-    let histories =
-        summaries.iter().filter_map(|summary| Some((&summary.group, traffic.group(&summary.group)?)));
+    let histories = summaries
+        .iter()
+        .filter_map(|summary| Some((&summary.group, traffic.group(&summary.group)?)));
     let histories: Vec<_> = histories.collect();
     let mut current = CurrentCounts::default();
-    histories.iter().for_each(|(_, history)| current += history.current());
+    histories
+        .iter()
+        .for_each(|(_, history)| current += history.current());
     let is_unfiltered = request.customer.is_empty() && request.search.is_empty();
     let steps = match traffic.total().filter(|_| is_unfiltered) {
         Some(total) => convert::sum_steps([total], range, &timeline),
-        None => convert::sum_steps(histories.iter().map(|(_, history)| history.total()), range, &timeline),
+        None => convert::sum_steps(
+            histories.iter().map(|(_, history)| history.total()),
+            range,
+            &timeline,
+        ),
     };
 
     // The newest markers are all in the groups that changed last, and likewise for failures.
-    let changed = histories.iter().filter_map(|entry| Some((entry.1.markers().next()?.time_ms, entry)));
-    let markers = keep_newest(changed)
-        .flat_map(|(group, history)| history.markers().map(move |marker| (marker.time_ms, (*group, marker))));
+    let changed = histories
+        .iter()
+        .filter_map(|entry| Some((entry.1.markers().next()?.time_ms, entry)));
+    let markers = keep_newest(changed).flat_map(|(group, history)| {
+        history
+            .markers()
+            .map(move |marker| (marker.time_ms, (*group, marker)))
+    });
     let markers: Vec<_> = keep_newest(markers).collect();
-    let named: BTreeSet<_> = markers.iter().filter_map(|(_, marker)| marker.change.agent()).collect();
+    let named: BTreeSet<_> = markers
+        .iter()
+        .filter_map(|(_, marker)| marker.change.agent())
+        .collect();
     let names = AgentNames::from_records(agents.iter().filter(|agent| named.contains(&agent.id)));
 
-    let ungrouped = traffic.failures_without_group().iter().filter(|_| is_unfiltered);
-    let failing = histories.iter().map(|entry| (entry.1.last_failure_ms(), entry));
+    let ungrouped = traffic
+        .failures_without_group()
+        .iter()
+        .filter(|_| is_unfiltered);
+    let failing = histories
+        .iter()
+        .map(|entry| (entry.1.last_failure_ms(), entry));
     let failures = keep_newest(failing)
-        .flat_map(|(group, history)| history.failures().iter().map(move |failure| (Some(*group), failure)))
+        .flat_map(|(group, history)| {
+            history
+                .failures()
+                .iter()
+                .map(move |failure| (Some(*group), failure))
+        })
         .chain(ungrouped.map(|failure| (None, failure)));
     let failures = keep_newest(failures.map(|entry| (entry.1.last_ms, entry)));
     Overview {
@@ -141,13 +180,22 @@ fn local_totals(
         step: Some(time::seconds(timeline.step_s)),
         recorded_since_time: time::from_seconds(timeline.recorded_since_s),
         total: Some(convert::series(&steps, &timeline)),
-        markers: markers.iter().map(|(group, marker)| convert::marker(marker, group, &names)).collect(),
-        failures: failures.map(|(group, failure)| convert::failure(failure, group, &traffic)).collect(),
+        markers: markers
+            .iter()
+            .map(|(group, marker)| convert::marker(marker, group, &names))
+            .collect(),
+        failures: failures
+            .map(|(group, failure)| convert::failure(failure, group, &traffic))
+            .collect(),
         ..Default::default()
     }
 }
 
-fn local_activities(api: &ScopedApi, summaries: &[GroupSummary], range: HistoryRange) -> Vec<GroupActivity> {
+fn local_activities(
+    api: &ScopedApi,
+    summaries: &[GroupSummary],
+    range: HistoryRange,
+) -> Vec<GroupActivity> {
     let traffic = api.store.traffic();
     let empty = GroupHistory::default();
     let timeline = traffic.timeline(range);
@@ -185,7 +233,12 @@ fn count_and_paginate<T>(
     name_key: impl Fn(&T) -> String,
 ) -> Result<(), Problem> {
     overview.total_size = count_u32(all.iter());
-    for GroupRow { is_unhealthy, agents, online_agents } in all.iter().map(&row) {
+    for GroupRow {
+        is_unhealthy,
+        agents,
+        online_agents,
+    } in all.iter().map(&row)
+    {
         overview.unhealthy_size += u32::from(is_unhealthy);
         overview.agents += agents;
         overview.online_agents += online_agents;
@@ -198,7 +251,8 @@ fn count_and_paginate<T>(
         key.insert(0, if row(entry).is_unhealthy { '0' } else { '1' });
         key
     };
-    overview.next_page_token = pagination::paginate(all, request.page_size, &request.page_token, key)?;
+    overview.next_page_token =
+        pagination::paginate(all, request.page_size, &request.page_token, key)?;
     Ok(())
 }
 
@@ -208,14 +262,28 @@ fn add_peer_overview(own: &mut Overview, peer: Overview, remote: &mut BTreeSet<S
     let offset = merge::step_offset(own.start_time, peer.start_time, own.step);
     merge::keep_earlier(&mut own.recorded_since_time, peer.recorded_since_time);
     merge::add_rates(&mut own.rates, peer.rates);
-    merge::add_series(own.total.get_or_insert_default(), &peer.total.unwrap_or_default(), offset);
+    merge::add_series(
+        own.total.get_or_insert_default(),
+        &peer.total.unwrap_or_default(),
+        offset,
+    );
     merge::add_markers(&mut own.markers, peer.markers);
     merge::add_failures(&mut own.failures, peer.failures);
-    let rows = peer.groups.into_iter().filter_map(|row| Some((row.group.as_ref()?.id.clone(), row)));
+    let rows = peer
+        .groups
+        .into_iter()
+        .filter_map(|row| Some((row.group.as_ref()?.id.clone(), row)));
     let mut rows: BTreeMap<_, _> = rows.collect();
     for row in &mut own.groups {
-        let Some(group) = &mut row.group else { continue };
-        let Some(GroupActivity { group: Some(theirs), rates, sparkline }) = rows.remove(&group.id) else {
+        let Some(group) = &mut row.group else {
+            continue;
+        };
+        let Some(GroupActivity {
+            group: Some(theirs),
+            rates,
+            sparkline,
+        }) = rows.remove(&group.id)
+        else {
             continue;
         };
         merge::add_rates(&mut row.rates, rates);

@@ -47,19 +47,37 @@ pub(super) async fn load_topology(
     topology.gateways.sort();
     topology.tunnels.sort_by(|a, b| a.gateway.cmp(&b.gateway));
     topology.edges.sort_by(|a, b| a.gateway.cmp(&b.gateway));
-    topology.peer_links.sort_by(|a, b| (&a.agent_id, &a.peer_id).cmp(&(&b.agent_id, &b.peer_id)));
-    topology.peer_links.dedup_by(|a, b| a.agent_id == b.agent_id && a.peer_id == b.peer_id);
+    topology
+        .peer_links
+        .sort_by(|a, b| (&a.agent_id, &a.peer_id).cmp(&(&b.agent_id, &b.peer_id)));
+    topology
+        .peer_links
+        .dedup_by(|a, b| a.agent_id == b.agent_id && a.peer_id == b.peer_id);
     Ok(topology)
 }
 
 /// Returns the tunnels to this gateway, and the peer links that their agents report.
 fn local_links(gateway: &str, observed: Option<&GroupObservation>) -> Topology {
-    let mut topology = Topology { gateways: vec![gateway.to_owned()], ..Default::default() };
-    let Some(observed) = observed else { return topology };
+    let mut topology = Topology {
+        gateways: vec![gateway.to_owned()],
+        ..Default::default()
+    };
+    let Some(observed) = observed else {
+        return topology;
+    };
     // The agreed view says who is a member. One agent's report cannot add any.
-    let members: Vec<AgentId> = observed.view.iter().flat_map(|view| view.members.keys().copied()).collect();
+    let members: Vec<AgentId> = observed
+        .view
+        .iter()
+        .flat_map(|view| view.members.keys().copied())
+        .collect();
     for (id, agent) in &observed.members {
-        let count = count_u32(agent.tunnels.iter().filter(|tunnel| tunnel.liveness == Liveness::Alive));
+        let count = count_u32(
+            agent
+                .tunnels
+                .iter()
+                .filter(|tunnel| tunnel.liveness == Liveness::Alive),
+        );
         if count == 0 {
             continue;
         }
@@ -72,10 +90,16 @@ fn local_links(gateway: &str, observed: Option<&GroupObservation>) -> Topology {
         });
         let peers = members.iter().filter(|peer| *peer != id);
         let remaining = MAX_PEER_LINKS - topology.peer_links.len();
-        topology.peer_links.extend(peers.take(remaining).filter_map(|peer| {
-            let path = reported_path(agent, *peer)?.into();
-            Some(PeerLink { agent_id: id.to_string(), peer_id: peer.to_string(), path })
-        }));
+        topology
+            .peer_links
+            .extend(peers.take(remaining).filter_map(|peer| {
+                let path = reported_path(agent, *peer)?.into();
+                Some(PeerLink {
+                    agent_id: id.to_string(),
+                    peer_id: peer.to_string(),
+                    path,
+                })
+            }));
     }
     topology
 }

@@ -47,15 +47,23 @@ impl LifecycleCursor {
         watches: &[(String, Uri)],
         headers: &HeaderMap,
     ) -> Result<Option<Self>, Problem> {
-        let mut uris = watches.iter().map(|(_, uri)| uri).filter(|uri| is_lifecycle_watch(uri));
-        let Some(uri) = uris.next() else { return Ok(None) };
+        let mut uris = watches
+            .iter()
+            .map(|(_, uri)| uri)
+            .filter(|uri| is_lifecycle_watch(uri));
+        let Some(uri) = uris.next() else {
+            return Ok(None);
+        };
         if uris.next().is_some() {
             return Err(Problem::invalid_field(
                 WATCH_PARAM,
                 "a stream can watch `lifecycle-events` only once",
             ));
         }
-        let mut cursor = Self { filters: Vec::new(), after: None };
+        let mut cursor = Self {
+            filters: Vec::new(),
+            after: None,
+        };
         for (name, value) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
             match &*name {
                 "after" if !value.is_empty() => {
@@ -66,21 +74,37 @@ impl LifecycleCursor {
             }
         }
         if let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
-            cursor.after = Some(validate::parse_field(LAST_EVENT_ID, id.to_str().unwrap_or_default())?);
+            cursor.after = Some(validate::parse_field(
+                LAST_EVENT_ID,
+                id.to_str().unwrap_or_default(),
+            )?);
         }
         Ok(Some(cursor))
     }
 
     pub(super) fn name_filters(&self) -> Vec<NameFilter> {
-        let named = self.filters.iter().filter(|(_, name)| !name.is_empty()).filter_map(|(key, name)| {
-            let kind = match key.as_str() {
-                "customer" if name.parse::<CustomerId>().is_err() => "customer",
-                "group" if name.parse::<GroupId>().is_err() => "group",
-                _ => return None,
-            };
-            let uri = format!("/v1/{kind}s/{}", utf8_percent_encode(name, NON_ALPHANUMERIC)).parse().ok()?;
-            Some(NameFilter { kind, name: name.clone(), uri })
-        });
+        let named = self
+            .filters
+            .iter()
+            .filter(|(_, name)| !name.is_empty())
+            .filter_map(|(key, name)| {
+                let kind = match key.as_str() {
+                    "customer" if name.parse::<CustomerId>().is_err() => "customer",
+                    "group" if name.parse::<GroupId>().is_err() => "group",
+                    _ => return None,
+                };
+                let uri = format!(
+                    "/v1/{kind}s/{}",
+                    utf8_percent_encode(name, NON_ALPHANUMERIC)
+                )
+                .parse()
+                .ok()?;
+                Some(NameFilter {
+                    kind,
+                    name: name.clone(),
+                    uri,
+                })
+            });
         named.collect()
     }
 
@@ -92,13 +116,18 @@ impl LifecycleCursor {
 
     /// Returns the request for the newest event, unless the client has said where to start.
     pub(super) fn start_uri(&self) -> Option<Uri> {
-        format!("{LIST_PATH}?newest_first=true&page_size=1").parse().ok().filter(|_| self.after.is_none())
+        format!("{LIST_PATH}?newest_first=true&page_size=1")
+            .parse()
+            .ok()
+            .filter(|_| self.after.is_none())
     }
 
     /// Returns the request for the events that the client does not have yet.
     pub(super) fn next_uri(&self) -> Option<Uri> {
         let mut query = form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(&self.filters).append_pair("after", &self.position());
+        query
+            .extend_pairs(&self.filters)
+            .append_pair("after", &self.position());
         format!("{LIST_PATH}?{}", query.finish()).parse().ok()
     }
 
@@ -109,7 +138,10 @@ impl LifecycleCursor {
     /// Parses a response, and moves past its events.
     pub(super) fn advance(&mut self, body: &[u8]) -> EventList {
         let list: EventList = serde_json::from_slice(body).unwrap_or_default();
-        let last = list.events.last().and_then(|event| event["id"].as_str()?.parse().ok());
+        let last = list
+            .events
+            .last()
+            .and_then(|event| event["id"].as_str()?.parse().ok());
         self.after = self.after.max(last);
         list
     }

@@ -64,14 +64,25 @@ impl StreamLimiter {
         // The overall limit exempts the gateway's operators, so customers cannot lock them out.
         let (true, Ok(tenant_permit), Ok(user_permit)) = (
             tenant.is_none() || self.by_tenant.in_use() < MAX_STREAMS,
-            self.by_tenant.try_acquire_up_to(tenant, MAX_STREAMS_PER_TENANT),
-            self.by_user.try_acquire_up_to((tenant, user), MAX_STREAMS_PER_USER),
+            self.by_tenant
+                .try_acquire_up_to(tenant, MAX_STREAMS_PER_TENANT),
+            self.by_user
+                .try_acquire_up_to((tenant, user), MAX_STREAMS_PER_USER),
         ) else {
             let message = "too many open event streams; close one, or poll the API instead";
-            return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+            return Err(Problem::new(
+                Code::ResourceExhausted,
+                "rate_limited",
+                message,
+            ));
         };
         let tenant_queue = queues.get_or_insert(tenant, Queue::default());
-        Ok(StreamPermit { limiter: self.clone(), tenant_queue, _tenant: tenant_permit, _user: user_permit })
+        Ok(StreamPermit {
+            limiter: self.clone(),
+            tenant_queue,
+            _tenant: tenant_permit,
+            _user: user_permit,
+        })
     }
 }
 
@@ -79,7 +90,10 @@ impl StreamPermit {
     /// Waits for this stream's turn and runs `poll`. The more CPU time `poll` uses, the longer all streams
     /// wait for the next turn.
     pub(super) async fn run_throttled<T>(&self, poll: impl Future<Output = T>) -> T {
-        let turn = (self.tenant_queue.lock().await, self.limiter.poll_queue.lock().await);
+        let turn = (
+            self.tenant_queue.lock().await,
+            self.limiter.poll_queue.lock().await,
+        );
         let next_poll_at = *self.limiter.next_poll_at.lock();
         if let Some(next_poll_at) = next_poll_at {
             sleep_until(next_poll_at).await;
@@ -111,8 +125,13 @@ mod tests {
     use super::*;
 
     fn try_acquire(limiter: &Arc<StreamLimiter>, customer: u64, user: u64) -> Option<StreamPermit> {
-        let customer = CustomerRef { id: CustomerId::from_random(customer), name: "acme".parse().ok()? };
-        limiter.try_acquire(UserId::from_random(user), &Scope::Customer(customer)).ok()
+        let customer = CustomerRef {
+            id: CustomerId::from_random(customer),
+            name: "acme".parse().ok()?,
+        };
+        limiter
+            .try_acquire(UserId::from_random(user), &Scope::Customer(customer))
+            .ok()
     }
 
     #[test]
@@ -126,12 +145,25 @@ mod tests {
             taken.len()
         };
         assert_eq!(
-            [count_granted(|_| (1, 1)), count_granted(|n| (1, n)), count_granted(|n| (n, n))],
+            [
+                count_granted(|_| (1, 1)),
+                count_granted(|n| (1, n)),
+                count_granted(|n| (n, n))
+            ],
             [MAX_STREAMS_PER_USER, MAX_STREAMS_PER_TENANT, MAX_STREAMS]
         );
-        assert_eq!((limiter.by_tenant.in_use(), limiter.by_user.in_use()), (0, 0));
-        let _all: Vec<_> = (0..999).filter_map(|n| try_acquire(&limiter, n, n)).collect();
-        assert!(limiter.try_acquire(UserId::from_random(1), &Scope::All).is_ok());
+        assert_eq!(
+            (limiter.by_tenant.in_use(), limiter.by_user.in_use()),
+            (0, 0)
+        );
+        let _all: Vec<_> = (0..999)
+            .filter_map(|n| try_acquire(&limiter, n, n))
+            .collect();
+        assert!(
+            limiter
+                .try_acquire(UserId::from_random(1), &Scope::All)
+                .is_ok()
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -143,7 +175,10 @@ mod tests {
             tokio::spawn(async move { permit.run_throttled(std::future::pending::<()>()).await });
         }
         tokio::task::yield_now().await;
-        try_acquire(&limiter, 2, 9).unwrap().run_throttled(async {}).await;
+        try_acquire(&limiter, 2, 9)
+            .unwrap()
+            .run_throttled(async {})
+            .await;
         assert!(started.elapsed() < MAX_EXCLUSIVE_TIME * 2);
     }
 }

@@ -39,14 +39,20 @@ async fn history_of_1000_busy_groups_fits_in_50_mib() {
         }
     }
     let records = gateway.context.store.agents().list().await.unwrap();
-    let agents: Vec<_> = records.iter().map(|agent| (agent.group, agent.id)).collect();
+    let agents: Vec<_> = records
+        .iter()
+        .map(|agent| (agent.group, agent.id))
+        .collect();
     let before = resident_bytes();
     fill_history(&gateway, &agents);
     let used = resident_bytes().saturating_sub(before);
     println!("history: {:.1} MiB", used as f64 / f64::from(1 << 20));
     let overview = get(&gateway, "overview?range=day&page_size=1").await;
     let steps = overview["total"]["opened_per_second"].as_array().unwrap();
-    assert!(steps.iter().all(|rate| rate.as_f64().unwrap() > 0.0), "the history is full");
+    assert!(
+        steps.iter().all(|rate| rate.as_f64().unwrap() > 0.0),
+        "the history is full"
+    );
     assert!(used <= MAX_HISTORY_BYTES);
 
     let groups = gateway.context.store.groups().list().await.unwrap();
@@ -75,7 +81,9 @@ async fn history_of_1000_busy_groups_fits_in_50_mib() {
 /// Puts traffic in every step of every series, and fills each group's markers and failures.
 fn fill_history(gateway: &TestGateway, agents: &[(GroupId, AgentId)]) {
     let names = |count: usize| -> Vec<Name> {
-        (0..count).map(|n| format!("resource-{n}").parse().unwrap()).collect()
+        (0..count)
+            .map(|n| format!("resource-{n}").parse().unwrap())
+            .collect()
     };
     let resources = names(RESOURCES_PER_GROUP);
     let failing = names(16);
@@ -83,23 +91,37 @@ fn fill_history(gateway: &TestGateway, agents: &[(GroupId, AgentId)]) {
     let mut history = gateway.context.sessions.traffic().write();
     let is_sampled = |ago_s: &u64| {
         let steps = [(86_400, 900), (3_600, 60), (600, 10), (10, 2)];
-        steps.iter().any(|(range_s, step_s)| ago_s <= range_s && ago_s.is_multiple_of(*step_s))
+        steps
+            .iter()
+            .any(|(range_s, step_s)| ago_s <= range_s && ago_s.is_multiple_of(*step_s))
     };
     for ago_s in (0..=86_400_u64).rev().filter(is_sampled) {
         let mut sample = TrafficSample::default();
         for &(group, agent) in agents {
             for resource in &resources {
-                let edge = sample.edge(group, EdgeKey { agent: Some(agent), resource: resource.clone() });
+                let edge = sample.edge(
+                    group,
+                    EdgeKey {
+                        agent: Some(agent),
+                        resource: resource.clone(),
+                    },
+                );
                 edge.sessions = 7;
-                edge.counts.traffic =
-                    TrafficCounts { opened: 3, bytes_to_caller: 123_457, ..Default::default() };
+                edge.counts.traffic = TrafficCounts {
+                    opened: 3,
+                    bytes_to_caller: 123_457,
+                    ..Default::default()
+                };
             }
         }
         history.record(sample, end_s - ago_s, |_| true);
     }
     for &(group, _) in agents {
         for revision in 0..=64 {
-            let state = GroupStateSample { revision: Some(revision), ..Default::default() };
+            let state = GroupStateSample {
+                revision: Some(revision),
+                ..Default::default()
+            };
             history.observe_group(group, &state, now_ms());
         }
     }
@@ -127,7 +149,9 @@ async fn time_request(gateway: &TestGateway, path: &str) -> Duration {
     let request = hyper::Request::builder().uri(format!("/v1/{path}"));
     let request = request.header("authorization", format!("Bearer {}", gateway.admin_token()));
     let started = Instant::now();
-    let response = gateway.handle_http(request.body(Body::empty()).unwrap()).await;
+    let response = gateway
+        .handle_http(request.body(Body::empty()).unwrap())
+        .await;
     assert_eq!(response.status().as_u16(), 200);
     to_bytes(response.into_body(), usize::MAX).await.unwrap();
     started.elapsed()
@@ -135,6 +159,9 @@ async fn time_request(gateway: &TestGateway, path: &str) -> Duration {
 
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }

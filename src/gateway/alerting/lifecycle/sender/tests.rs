@@ -10,7 +10,10 @@ use super::*;
 
 fn sender(allowed_networks: &[&str]) -> WebhookSender {
     let mut config = WebhooksConfig::default();
-    config.egress.allowed_networks = allowed_networks.iter().map(|text| text.parse().unwrap()).collect();
+    config.egress.allowed_networks = allowed_networks
+        .iter()
+        .map(|text| text.parse().unwrap())
+        .collect();
     WebhookSender::new(config, &TokenKey::generate().unwrap(), "https://gateway")
 }
 
@@ -42,11 +45,21 @@ async fn start_server(head: String) -> (u16, mpsc::Receiver<String>) {
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
             let mut request = Vec::new();
-            while !request.ends_with(b"}") && socket.read_buf(&mut request).await.is_ok_and(|count| count > 0)
-            {
-            }
-            requests.send(String::from_utf8_lossy(&request).into_owned()).await.unwrap();
-            drop(socket.write_all(format!("HTTP/1.1 {head}\r\n\r\n").as_bytes()).await);
+            while !request.ends_with(b"}")
+                && socket
+                    .read_buf(&mut request)
+                    .await
+                    .is_ok_and(|count| count > 0)
+            {}
+            requests
+                .send(String::from_utf8_lossy(&request).into_owned())
+                .await
+                .unwrap();
+            drop(
+                socket
+                    .write_all(format!("HTTP/1.1 {head}\r\n\r\n").as_bytes())
+                    .await,
+            );
         }
     });
     (port, received)
@@ -64,30 +77,55 @@ fn every_spelling_of_a_private_address_is_rejected_when_the_url_is_set() {
             "{host}"
         );
     }
-    for url in
-        ["", "example.com", "ftp://example.com/", "https://ann:secret@example.com/", "file:///etc/hosts"]
-    {
-        assert_eq!(sender.normalize_url(url), Err(WebhookUrlError::Invalid), "{url}");
+    for url in [
+        "",
+        "example.com",
+        "ftp://example.com/",
+        "https://ann:secret@example.com/",
+        "file:///etc/hosts",
+    ] {
+        assert_eq!(
+            sender.normalize_url(url),
+            Err(WebhookUrlError::Invalid),
+            "{url}"
+        );
     }
-    assert_eq!(sender.normalize_url("http://example.com/"), Err(WebhookUrlError::Plaintext));
-    assert_eq!(sender.normalize_url("HTTPS://Example.com").as_deref(), Ok("https://example.com/"));
+    assert_eq!(
+        sender.normalize_url("http://example.com/"),
+        Err(WebhookUrlError::Plaintext)
+    );
+    assert_eq!(
+        sender.normalize_url("HTTPS://Example.com").as_deref(),
+        Ok("https://example.com/")
+    );
 }
 
 #[test]
 fn own_addresses_are_recognized() {
     let is_own = |text: &str| is_own_address(text.parse().unwrap());
-    assert_eq!(["127.0.0.1", "::ffff:127.0.0.1", "198.51.100.213"].map(is_own), [true, true, false]);
+    assert_eq!(
+        ["127.0.0.1", "::ffff:127.0.0.1", "198.51.100.213"].map(is_own),
+        [true, true, false]
+    );
 }
 
 #[tokio::test]
 async fn forbidden_address_is_never_connected_to() {
     let (port, mut requests) = start_server("204 -".to_owned()).await;
     for sender in [sender(&[]), sender(&["127.0.0.2"])] {
-        for origin in
-            ["https://localhost", "http://localhost", "http://127.0.0.1", "http://[::ffff:127.0.0.1]"]
-        {
-            let result = sender.send_test(&webhook(&sender, format!("{origin}:{port}/")).0).await;
-            assert!(matches!(result, Err(DeliveryError::Forbidden { .. })), "{origin}: {result:?}");
+        for origin in [
+            "https://localhost",
+            "http://localhost",
+            "http://127.0.0.1",
+            "http://[::ffff:127.0.0.1]",
+        ] {
+            let result = sender
+                .send_test(&webhook(&sender, format!("{origin}:{port}/")).0)
+                .await;
+            assert!(
+                matches!(result, Err(DeliveryError::Forbidden { .. })),
+                "{origin}: {result:?}"
+            );
         }
     }
     assert!(requests.try_recv().is_err());
@@ -101,20 +139,37 @@ async fn request_goes_only_to_the_checked_addresses() {
         async move {
             let checked = [IpAddr::from([127, 0, 0, 2])];
             let trust = ServerTrust::CaFile(None);
-            http_client::send_to(&checked, request, b"{}".to_vec(), trust, ProxySelection::Direct).await
+            http_client::send_to(
+                &checked,
+                request,
+                b"{}".to_vec(),
+                trust,
+                ProxySelection::Direct,
+            )
+            .await
         }
     };
-    assert!(matches!(send("localhost").await, Err(HttpError::Connect { .. })));
-    assert!(matches!(send("127.0.0.1").await, Err(HttpError::InvalidRequest)));
+    assert!(matches!(
+        send("localhost").await,
+        Err(HttpError::Connect { .. })
+    ));
+    assert!(matches!(
+        send("127.0.0.1").await,
+        Err(HttpError::InvalidRequest)
+    ));
     assert!(requests.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn redirect_is_not_followed() {
     let (inner, mut requests) = start_server("204 -".to_owned()).await;
-    let (port, _outer) = start_server(format!("307 -\r\nlocation: http://127.0.0.1:{inner}/")).await;
+    let (port, _outer) =
+        start_server(format!("307 -\r\nlocation: http://127.0.0.1:{inner}/")).await;
     let sender = sender(&["127.0.0.0/8"]);
-    let error = sender.send_test(&webhook(&sender, format!("http://localhost:{port}/")).0).await.unwrap_err();
+    let error = sender
+        .send_test(&webhook(&sender, format!("http://localhost:{port}/")).0)
+        .await
+        .unwrap_err();
     assert_eq!(
         error.to_string(),
         format!("http://localhost:{port} returned HTTP 307 (redirects are not followed)")
@@ -130,17 +185,30 @@ async fn previous_secret_signs_only_during_the_overlap() {
     let (old, old_secret) = webhook(&sender, url.clone());
     let (new, new_secret) = webhook(&sender, url);
     assert!(!new.secret.contains(&new_secret["whsec_".len()..]));
-    for (previous_expires_s, secrets) in [(u64::MAX, vec![&new_secret, &old_secret]), (1, vec![&new_secret])]
-    {
-        let rotated =
-            WebhookRecord { previous_secret: old.secret.clone(), previous_expires_s, ..new.clone() };
+    for (previous_expires_s, secrets) in [
+        (u64::MAX, vec![&new_secret, &old_secret]),
+        (1, vec![&new_secret]),
+    ] {
+        let rotated = WebhookRecord {
+            previous_secret: old.secret.clone(),
+            previous_expires_s,
+            ..new.clone()
+        };
         sender.send_test(&rotated).await.unwrap();
         let request = requests.recv().await.unwrap();
         let (head, body) = request.split_once("\r\n\r\n").unwrap();
-        let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        let header = |name: &str| {
+            head.lines()
+                .find_map(|line| line.strip_prefix(name))
+                .unwrap()
+        };
         let id = header("webhook-id: ");
         let timestamp = header("webhook-timestamp: ").parse().unwrap();
-        let sign = |secret: &String| WebhookSigner::new(secret).unwrap().sign(id, timestamp, body.as_bytes());
+        let sign = |secret: &String| {
+            WebhookSigner::new(secret)
+                .unwrap()
+                .sign(id, timestamp, body.as_bytes())
+        };
         assert_eq!(
             header("webhook-signature: "),
             secrets.into_iter().map(sign).collect::<Vec<_>>().join(" ")

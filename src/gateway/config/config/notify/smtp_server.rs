@@ -25,7 +25,11 @@ pub enum SmtpTlsMode {
 
 impl SmtpServer {
     pub(super) fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+        self.host == "localhost"
+            || self
+                .host
+                .parse::<IpAddr>()
+                .is_ok_and(|address| address.is_loopback())
     }
 }
 
@@ -33,11 +37,12 @@ impl FromStr for SmtpServer {
     type Err = ReceiverConfigError;
 
     fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
-        let (tls, rest, default_port) = match (text.strip_prefix("smtps://"), text.strip_prefix("smtp://")) {
-            (Some(rest), _) => (SmtpTlsMode::Implicit, rest, 465),
-            (None, Some(rest)) => (SmtpTlsMode::StartTls, rest, 587),
-            (None, None) => return Err(ReceiverConfigError::Server),
-        };
+        let (tls, rest, default_port) =
+            match (text.strip_prefix("smtps://"), text.strip_prefix("smtp://")) {
+                (Some(rest), _) => (SmtpTlsMode::Implicit, rest, 465),
+                (None, Some(rest)) => (SmtpTlsMode::StartTls, rest, 587),
+                (None, None) => return Err(ReceiverConfigError::Server),
+            };
         // Split at the last `@`, because the username is often an email address.
         let (user, authority) = match rest.rsplit_once('@') {
             Some((user, authority)) => (Some(user.replace("%40", "@")), authority),
@@ -46,21 +51,48 @@ impl FromStr for SmtpServer {
         let authority = authority.strip_suffix('/').unwrap_or(authority);
         let authority: hyper::http::uri::Authority =
             authority.parse().map_err(|_| ReceiverConfigError::Server)?;
-        let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-        let has_password = user.as_ref().is_some_and(|user| user.is_empty() || user.contains(':'));
+        let host = authority
+            .host()
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .to_owned();
+        let has_password = user
+            .as_ref()
+            .is_some_and(|user| user.is_empty() || user.contains(':'));
         if host.is_empty() || has_password {
             return Err(ReceiverConfigError::Server);
         }
         let port = warren_core::net::destination::url_port(authority.as_str(), default_port);
-        Ok(Self { host, port: port.ok_or(ReceiverConfigError::Server)?, user, tls })
+        Ok(Self {
+            host,
+            port: port.ok_or(ReceiverConfigError::Server)?,
+            user,
+            tls,
+        })
     }
 }
 
 impl fmt::Display for SmtpServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.tls == SmtpTlsMode::Implicit { "smtps" } else { "smtp" };
-        let user = self.user.iter().map(|user| format!("{user}@")).collect::<String>();
-        let (open, close) = if self.host.contains(':') { ("[", "]") } else { ("", "") };
-        write!(f, "{scheme}://{user}{open}{}{close}:{}", self.host, self.port)
+        let scheme = if self.tls == SmtpTlsMode::Implicit {
+            "smtps"
+        } else {
+            "smtp"
+        };
+        let user = self
+            .user
+            .iter()
+            .map(|user| format!("{user}@"))
+            .collect::<String>();
+        let (open, close) = if self.host.contains(':') {
+            ("[", "]")
+        } else {
+            ("", "")
+        };
+        write!(
+            f,
+            "{scheme}://{user}{open}{}{close}:{}",
+            self.host, self.port
+        )
     }
 }

@@ -25,17 +25,29 @@ impl World {
             return;
         }
         let index = self.rng.random_range(0..self.gateways.len());
-        let mode = if self.rng.random_bool(0.15) { EditMode::Deferred } else { EditMode::Direct };
+        let mode = if self.rng.random_bool(0.15) {
+            EditMode::Deferred
+        } else {
+            EditMode::Direct
+        };
         if self.gateways[index].is_running {
             self.start_edit(self.gateway_ref(index), mode);
         }
-        let pause_ms = if self.rng.random_bool(0.3) { 0..10 } else { 10..2_500 };
+        let pause_ms = if self.rng.random_bool(0.3) {
+            0..10
+        } else {
+            10..2_500
+        };
         self.after(pause_ms, Self::run_client);
     }
 
     /// Makes one edit, and fails unless it is soon acknowledged.
     pub(crate) fn try_edit(&mut self) -> Result<(), String> {
-        let index = self.gateways.iter().position(|gateway| !gateway.tunnels.is_empty()).unwrap_or(0);
+        let index = self
+            .gateways
+            .iter()
+            .position(|gateway| !gateway.tunnels.is_empty())
+            .unwrap_or(0);
         let number = self.start_edit(self.gateway_ref(index), EditMode::Direct);
         self.run_for(3_000);
         self.oracle.check_acknowledged(number)
@@ -43,7 +55,11 @@ impl World {
 
     pub(crate) fn start_automatic_edit(&mut self, gateway: GatewayRef) {
         let edit = Edit::new(EditMode::Automatic, self.clock(gateway));
-        self.resume_edit(EditRun { gateway, edit, number: None });
+        self.resume_edit(EditRun {
+            gateway,
+            edit,
+            number: None,
+        });
     }
 
     pub(crate) fn resume_edit(&mut self, mut run: EditRun) {
@@ -57,9 +73,12 @@ impl World {
                     if stored.is_none() && run.edit.is_uncommitted() {
                         return world.finish_edit(&run, Outcome::Refused);
                     }
-                    run.edit.on_loaded(stored.as_ref().map(|stored| &*stored.config));
+                    run.edit
+                        .on_loaded(stored.as_ref().map(|stored| &*stored.config));
                     world.update(gateway, |controller, _| {
-                        stored.into_iter().for_each(|stored| controller.on_loaded(stored))
+                        stored
+                            .into_iter()
+                            .for_each(|stored| controller.on_loaded(stored))
                     });
                     world.resume_edit(run);
                 },
@@ -69,9 +88,10 @@ impl World {
                 self.gateways[gateway.index].waiting_edits.push(run);
                 self.schedule_poll(gateway, now);
             }
-            EditStep::Done(Ok(EditOutcome { config, is_pending: false })) => {
-                self.finish_edit(&run, Outcome::Acknowledged(config.version()))
-            }
+            EditStep::Done(Ok(EditOutcome {
+                config,
+                is_pending: false,
+            })) => self.finish_edit(&run, Outcome::Acknowledged(config.version())),
             EditStep::Done(Ok(_)) => self.finish_edit(&run, Outcome::Pending),
             EditStep::Done(Err(EditError::Unconfirmed { .. })) => {
                 self.finish_edit(&run, Outcome::Unconfirmed)
@@ -86,19 +106,30 @@ impl World {
     fn start_edit(&mut self, gateway: GatewayRef, mode: EditMode) -> usize {
         let number = self.oracle.begin_edit(gateway.index);
         let edit = Edit::new(mode, self.clock(gateway));
-        self.resume_edit(EditRun { gateway, edit, number: Some(number) });
+        self.resume_edit(EditRun {
+            gateway,
+            edit,
+            number: Some(number),
+        });
         number
     }
 
     fn commit_edit(&mut self, mut run: EditRun, base: &Arc<SignedConfig>) {
         let gateway = run.gateway;
-        let settings =
-            if run.number.is_some() { vec![self.choose_change(base)] } else { self.assign_ports(gateway) };
+        let settings = if run.number.is_some() {
+            vec![self.choose_change(base)]
+        } else {
+            self.assign_ports(gateway)
+        };
         self.oracle.on_prepared(run.number, base, &settings);
         let now = self.clock(gateway);
-        let Some(write) =
-            run.edit.propose(&self.gateways[gateway.index].controller, base, settings, "test", now)
-        else {
+        let Some(write) = run.edit.propose(
+            &self.gateways[gateway.index].controller,
+            base,
+            settings,
+            "test",
+            now,
+        ) else {
             return self.resume_edit(run);
         };
         self.call_store(
@@ -110,7 +141,9 @@ impl World {
                     return world.finish_edit(&run, Outcome::Unconfirmed);
                 };
                 run.edit.on_saved(&write, &result);
-                world.update(gateway, |controller, _| controller.on_config_saved(&write, &result));
+                world.update(gateway, |controller, _| {
+                    controller.on_config_saved(&write, &result)
+                });
                 world.resume_edit(run);
             },
         );
@@ -141,12 +174,18 @@ impl World {
 
     fn assign_ports(&mut self, gateway: GatewayRef) -> Vec<Setting> {
         let edit = self.gateways[gateway.index].controller.automatic_edit();
-        let portless = edit.iter().flat_map(|edit| &edit.settings).filter_map(Setting::as_resource);
+        let portless = edit
+            .iter()
+            .flat_map(|edit| &edit.settings)
+            .filter_map(Setting::as_resource);
         let with_port = portless.map(|(name, known)| {
             Setting::resource(
                 name.clone(),
                 known.resource.clone(),
-                ListenAddress { host: None, port: self.oracle.next_value() },
+                ListenAddress {
+                    host: None,
+                    port: self.oracle.next_value(),
+                },
             )
         });
         with_port.collect()
@@ -161,7 +200,10 @@ impl World {
                 });
             });
         };
-        self.record(outcome.as_str(), format_args!("{number} at gateway {}: {outcome:?}", gateway.index));
+        self.record(
+            outcome.as_str(),
+            format_args!("{number} at gateway {}: {outcome:?}", gateway.index),
+        );
         let result = self.oracle.finish_edit(number, outcome);
         self.check(result);
         self.excuse_edits_without_copy();

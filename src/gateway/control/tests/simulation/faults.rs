@@ -79,7 +79,9 @@ impl Fault {
 impl World {
     pub(crate) fn start_faults(&mut self) {
         self.store.backup = self.store.row.clone();
-        self.agents.iter_mut().for_each(|agent| agent.backup = agent.disk.clone());
+        self.agents
+            .iter_mut()
+            .for_each(|agent| agent.backup = agent.disk.clone());
         // The strictest invariants hold only while nothing goes back in time.
         let keeps_state = self.rng.random_bool(0.3);
         let kinds = FAULTS
@@ -113,9 +115,15 @@ impl World {
         if !self.oracle.has_store_lost_commits {
             return;
         }
-        let at_gateways = self.gateways.iter().map(|gateway| &**gateway.controller.config());
+        let at_gateways = self
+            .gateways
+            .iter()
+            .map(|gateway| &**gateway.controller.config());
         let at_agents = self.agents.iter().map(|agent| &*agent.disk.config);
-        let copies: Vec<_> = at_gateways.chain(at_agents).chain([&*self.store.row.config]).collect();
+        let copies: Vec<_> = at_gateways
+            .chain(at_agents)
+            .chain([&*self.store.row.config])
+            .collect();
         for _ in 0..self.oracle.excuse_edits_not_in(&copies) {
             self.record("edit without any copy", format_args!(""));
         }
@@ -143,7 +151,10 @@ impl World {
     fn inject(&mut self, fault: Fault) {
         let gateway = self.rng.random_range(0..self.gateways.len());
         let process = self.rng.random_range(0..self.size);
-        self.record("fault", format_args!("{fault:?} (gateway {gateway}, process {process})"));
+        self.record(
+            "fault",
+            format_args!("{fault:?} (gateway {gateway}, process {process})"),
+        );
         match fault {
             Fault::StoreDown => self.toggle(move |world, is_on| world.store.is_down = is_on),
             Fault::StoreSlow => self.toggle(move |world, is_on| world.store.is_slow = is_on),
@@ -180,13 +191,18 @@ impl World {
             Fault::AgentCrash => self.crash_agent(process),
             Fault::MajorityLost => self.toggle(move |world, is_on| {
                 for other in (0..world.size).filter(|other| *other != process) {
-                    if is_on { world.stop_agent(other) } else { world.agents[other].is_running = true }
+                    if is_on {
+                        world.stop_agent(other)
+                    } else {
+                        world.agents[other].is_running = true
+                    }
                 }
             }),
             Fault::AgentRestored => self.replace_disk(process, self.agents[process].backup.clone()),
             Fault::AgentWiped => self.replace_disk(process, Disk::default()),
-            Fault::SiteRestored => (0..self.size)
-                .for_each(|process| self.replace_disk(process, self.agents[process].backup.clone())),
+            Fault::SiteRestored => (0..self.size).for_each(|process| {
+                self.replace_disk(process, self.agents[process].backup.clone())
+            }),
             Fault::Clone if self.agents.len() == self.size => self.start_clone(process),
             Fault::Clone => self.remove_clone(),
             Fault::Rogue => self.connect_rogue(gateway),
@@ -200,7 +216,11 @@ impl World {
 
     /// Ends a fault, soon or after every timeout has expired.
     fn later(&mut self, end: impl FnOnce(&mut Self) + 'static) {
-        let duration_ms = if self.rng.random_bool(0.6) { 0..3_000 } else { 3_000..30_000 };
+        let duration_ms = if self.rng.random_bool(0.6) {
+            0..3_000
+        } else {
+            3_000..30_000
+        };
         self.after(duration_ms, |world| {
             if world.has_faults {
                 end(world);
@@ -216,7 +236,12 @@ impl World {
 
     pub(crate) fn crash_gateway(&mut self, index: usize) {
         self.oracle.on_gateway_crashed(index);
-        let Gateway { boot, is_cut_off, clock_skew_ms, .. } = self.gateways[index];
+        let Gateway {
+            boot,
+            is_cut_off,
+            clock_skew_ms,
+            ..
+        } = self.gateways[index];
         let mut stopped = Gateway::new(boot + 1);
         stopped.is_running = false;
         stopped.is_cut_off = is_cut_off;
@@ -274,8 +299,14 @@ impl World {
             return;
         }
         let number = *[1, 2_000_000, u64::MAX].choose(&mut self.rng).unwrap();
-        let voter = MemberInfo { role: Some(MembershipRole::Voter), ..MemberInfo::default() };
-        let config = ConfigVersion { revision: number, id: 1 };
+        let voter = MemberInfo {
+            role: Some(MembershipRole::Voter),
+            ..MemberInfo::default()
+        };
+        let config = ConfigVersion {
+            revision: number,
+            id: 1,
+        };
         let report = AgentReport {
             epoch: number,
             applied: number,

@@ -77,7 +77,10 @@ impl Gateway {
 
 impl World {
     pub(crate) fn gateway_ref(&self, index: usize) -> GatewayRef {
-        GatewayRef { index, boot: self.gateways[index].boot }
+        GatewayRef {
+            index,
+            boot: self.gateways[index].boot,
+        }
     }
 
     pub(crate) fn is_running(&self, gateway: GatewayRef) -> bool {
@@ -85,9 +88,13 @@ impl World {
     }
 
     pub(crate) fn clock(&mut self, gateway: GatewayRef) -> Now {
-        let unix_ms =
-            (START_UNIX_MS + self.now).saturating_add_signed(self.gateways[gateway.index].clock_skew_ms);
-        Now { ms: self.now, unix_ms, random: self.rng.random() }
+        let unix_ms = (START_UNIX_MS + self.now)
+            .saturating_add_signed(self.gateways[gateway.index].clock_skew_ms);
+        Now {
+            ms: self.now,
+            unix_ms,
+            random: self.rng.random(),
+        }
     }
 
     /// Runs `event` after a delay, unless the gateway has crashed by then.
@@ -105,7 +112,11 @@ impl World {
     }
 
     /// Gives the controller an input, and carries out what it decides.
-    pub(crate) fn update(&mut self, gateway: GatewayRef, input: impl FnOnce(&mut GroupController, Now)) {
+    pub(crate) fn update(
+        &mut self,
+        gateway: GatewayRef,
+        input: impl FnOnce(&mut GroupController, Now),
+    ) {
         let now = self.clock(gateway);
         let surroundings = self.surroundings(gateway.index);
         let controller = &mut self.gateways[gateway.index].controller;
@@ -125,15 +136,25 @@ impl World {
 
     pub(crate) fn schedule_poll(&mut self, gateway: GatewayRef, now: Now) {
         let own = &mut self.gateways[gateway.index];
-        let delay_ms =
-            if own.waiting_edits.is_empty() { own.controller.next_poll_ms(now) } else { Some(250) };
-        let Some(at_ms) = delay_ms.map(|delay_ms| now.ms + delay_ms) else { return };
-        if own.next_poll_ms.is_some_and(|next_ms| now.ms < next_ms && next_ms <= at_ms) {
+        let delay_ms = if own.waiting_edits.is_empty() {
+            own.controller.next_poll_ms(now)
+        } else {
+            Some(250)
+        };
+        let Some(at_ms) = delay_ms.map(|delay_ms| now.ms + delay_ms) else {
+            return;
+        };
+        if own
+            .next_poll_ms
+            .is_some_and(|next_ms| now.ms < next_ms && next_ms <= at_ms)
+        {
             return;
         }
         own.next_poll_ms = Some(at_ms);
         self.at(at_ms, move |world| {
-            if world.is_running(gateway) && world.gateways[gateway.index].next_poll_ms == Some(at_ms) {
+            if world.is_running(gateway)
+                && world.gateways[gateway.index].next_poll_ms == Some(at_ms)
+            {
                 world.update(gateway, |_, _| ());
             }
         });
@@ -145,9 +166,11 @@ impl World {
         if self.gateways.len() > 1 {
             self.exchange_contacts(gateway);
         }
-        self.respond(gateway, SYNC_INTERVAL_MS..SYNC_INTERVAL_MS + 1, move |world| {
-            world.run_sync_loop(gateway)
-        });
+        self.respond(
+            gateway,
+            SYNC_INTERVAL_MS..SYNC_INTERVAL_MS + 1,
+            move |world| world.run_sync_loop(gateway),
+        );
     }
 
     pub(crate) fn follow_store(&mut self, gateway: GatewayRef) {
@@ -164,8 +187,17 @@ impl World {
     }
 
     pub(crate) fn check_gateway_settled(&self, index: usize) -> Result<(), String> {
-        let Gateway { controller, decision, tunnels, .. } = &self.gateways[index];
-        let now = Now { ms: self.now, unix_ms: START_UNIX_MS + self.now, random: 0 };
+        let Gateway {
+            controller,
+            decision,
+            tunnels,
+            ..
+        } = &self.gateways[index];
+        let now = Now {
+            ms: self.now,
+            unix_ms: START_UNIX_MS + self.now,
+            random: 0,
+        };
         let conditions = controller.conditions(now);
         let is_raised = conditions
             .iter()
@@ -176,11 +208,18 @@ impl World {
             && decision.voters.voters == self.store.row.site.membership.set.voters
             && decision.routable.keys().eq(tunnels.keys())
             && config.resources().all(|(_, known)| known.listen.port != 0)
-            && controller.next_poll_ms(now).is_none_or(|delay_ms| delay_ms > 60_000);
+            && controller
+                .next_poll_ms(now)
+                .is_none_or(|delay_ms| delay_ms > 60_000);
         if is_settled && !is_raised {
             return Ok(());
         }
-        let RoutingInputs { installed_revision, voters, routable, .. } = decision;
+        let RoutingInputs {
+            installed_revision,
+            voters,
+            routable,
+            ..
+        } = decision;
         let version = decision.config.version();
         Err(format!(
             "gateway {index} has {version:?}, {installed_revision} installed, {voters:?}, {routable:?}, {conditions:?}"
@@ -189,18 +228,31 @@ impl World {
 
     fn surroundings(&mut self, index: usize) -> Surroundings {
         let now = self.now;
-        let is_silent =
-            |tunnel: &Tunnel, for_ms| tunnel.silent_since_ms.is_some_and(|since_ms| now >= since_ms + for_ms);
-        self.gateways[index].tunnels.retain(|_, tunnel| !is_silent(tunnel, DEAD_TIMEOUT_MS));
+        let is_silent = |tunnel: &Tunnel, for_ms| {
+            tunnel
+                .silent_since_ms
+                .is_some_and(|since_ms| now >= since_ms + for_ms)
+        };
+        self.gateways[index]
+            .tunnels
+            .retain(|_, tunnel| !is_silent(tunnel, DEAD_TIMEOUT_MS));
         let contact = |tunnel: &Tunnel| AgentContact {
             responding_ms: (!is_silent(tunnel, SUSPECT_TIMEOUT_MS)).then(|| now - tunnel.opened_ms),
             arrival: tunnel.opened_ms,
             is_stopping: false,
             report: tunnel.report.clone(),
         };
-        let mut peers = self.gateways.iter().enumerate().filter(|(other, _)| *other != index);
+        let mut peers = self
+            .gateways
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != index);
         Surroundings {
-            local: self.gateways[index].tunnels.iter().map(|(id, tunnel)| (*id, contact(tunnel))).collect(),
+            local: self.gateways[index]
+                .tunnels
+                .iter()
+                .map(|(id, tunnel)| (*id, contact(tunnel)))
+                .collect(),
             is_standalone: self.gateways.len() == 1,
             has_member_at_peer: peers
                 .any(|(_, peer)| peer.tunnels.values().any(|tunnel| tunnel.process.is_some())),
@@ -224,31 +276,54 @@ impl World {
             let is_live = |(index, beat): &(&usize, &Heartbeat)| {
                 **index != gateway.index && world.now < beat.at_ms + REGISTRATION_LIFETIME_MS
             };
-            let expire = |(_, beat): (_, &Heartbeat)| match world.now < beat.at_ms + CONTACTS_LIFETIME_MS {
-                true => beat.clone(),
-                false => Heartbeat { is_inquiry: false, contacts: None, ..*beat },
-            };
-            world.store.heartbeats.iter().filter(is_live).map(expire).collect::<Vec<_>>()
+            let expire =
+                |(_, beat): (_, &Heartbeat)| match world.now < beat.at_ms + CONTACTS_LIFETIME_MS {
+                    true => beat.clone(),
+                    false => Heartbeat {
+                        is_inquiry: false,
+                        contacts: None,
+                        ..*beat
+                    },
+                };
+            world
+                .store
+                .heartbeats
+                .iter()
+                .filter(is_live)
+                .map(expire)
+                .collect::<Vec<_>>()
         };
         self.call_store(gateway, read, move |world, peers| {
             let Some(peers) = peers else { return };
-            let is_inquiry = world.gateways[gateway.index].controller.needs_peer_contacts();
+            let is_inquiry = world.gateways[gateway.index]
+                .controller
+                .needs_peer_contacts();
             let mut contacts = None;
             if is_inquiry || peers.iter().any(|peer| peer.is_inquiry) {
-                let remote = peers.iter().filter_map(|peer| peer.contacts.clone()).flatten().collect();
+                let remote = peers
+                    .iter()
+                    .filter_map(|peer| peer.contacts.clone())
+                    .flatten()
+                    .collect();
                 let is_complete = peers.iter().all(|peer| peer.contacts.is_some());
-                world
-                    .update(gateway, |controller, now| controller.on_peer_contacts(remote, is_complete, now));
+                world.update(gateway, |controller, now| {
+                    controller.on_peer_contacts(remote, is_complete, now)
+                });
                 // Serialization leaves out what other gateways do not get.
                 let json =
-                    serde_json::to_vec(&world.gateways[gateway.index].controller.local_contacts()).unwrap();
+                    serde_json::to_vec(&world.gateways[gateway.index].controller.local_contacts())
+                        .unwrap();
                 contacts = Some(serde_json::from_slice::<Contacts>(&json).unwrap());
             }
             let publish = move |world: &mut Self| {
-                world
-                    .store
-                    .heartbeats
-                    .insert(gateway.index, Heartbeat { at_ms: world.now, is_inquiry, contacts })
+                world.store.heartbeats.insert(
+                    gateway.index,
+                    Heartbeat {
+                        at_ms: world.now,
+                        is_inquiry,
+                        contacts,
+                    },
+                )
             };
             world.call_store(gateway, publish, |_, _| ());
         });
@@ -256,9 +331,11 @@ impl World {
 
     fn carry_out(&mut self, gateway: GatewayRef, task: Task) {
         match task {
-            Task::Load => {
-                self.run_store_task(gateway, |world| world.store.row.clone(), GroupController::on_loaded)
-            }
+            Task::Load => self.run_store_task(
+                gateway,
+                |world| world.store.row.clone(),
+                GroupController::on_loaded,
+            ),
             Task::SaveConfig(write) => {
                 let commit = |world: &mut Self| (world.commit_config(&write), write);
                 self.run_store_task(gateway, commit, |controller, (result, write)| {
@@ -272,13 +349,21 @@ impl World {
                 });
             }
             Task::Fetch { agent, version } => {
-                self.record("fetch", format_args!("gateway {} from {agent}", gateway.index));
-                let export = move |world: &mut Self, process: usize| world.agents[process].export(version);
+                self.record(
+                    "fetch",
+                    format_args!("gateway {} from {agent}", gateway.index),
+                );
+                let export =
+                    move |world: &mut Self, process: usize| world.agents[process].export(version);
                 self.call_agent(gateway, agent, export, move |controller, config, now| {
                     controller.finish_fetch(agent, config, now)
                 });
             }
-            Task::Install { agent, update, is_catch_up } => self.install(gateway, agent, update, is_catch_up),
+            Task::Install {
+                agent,
+                update,
+                is_catch_up,
+            } => self.install(gateway, agent, update, is_catch_up),
             Task::Edit => self.start_automatic_edit(gateway),
             Task::ListReplacements => self.respond(gateway, 1..6, move |world| {
                 world.update(gateway, |controller, now| {
@@ -288,16 +373,31 @@ impl World {
         }
     }
 
-    fn install(&mut self, gateway: GatewayRef, agent: AgentId, update: ConfigUpdate, is_catch_up: bool) {
+    fn install(
+        &mut self,
+        gateway: GatewayRef,
+        agent: AgentId,
+        update: ConfigUpdate,
+        is_catch_up: bool,
+    ) {
         let event = if is_catch_up { "catch-up" } else { "install" };
         self.record(
             event,
-            format_args!("{:?} from gateway {} to {agent}", update.head.version, gateway.index),
+            format_args!(
+                "{:?} from gateway {} to {agent}",
+                update.head.version, gateway.index
+            ),
         );
         let installed = self.gateways[gateway.index].controller.installed_revision();
-        let request = move |world: &mut Self, process| world.receive_update(process, update, is_catch_up);
+        let request =
+            move |world: &mut Self, process| world.receive_update(process, update, is_catch_up);
         self.call_agent(gateway, agent, request, move |controller, result, now| {
-            controller.finish_install(agent, &result.unwrap_or(InstallResult::Failed), installed, now);
+            controller.finish_install(
+                agent,
+                &result.unwrap_or(InstallResult::Failed),
+                installed,
+                now,
+            );
         });
     }
 
@@ -309,7 +409,9 @@ impl World {
     ) {
         self.call_store(gateway, request, move |world, response| {
             world.update(gateway, |controller, now| {
-                let has_succeeded = response.map(|response| on_success(controller, response)).is_some();
+                let has_succeeded = response
+                    .map(|response| on_success(controller, response))
+                    .is_some();
                 controller.finish_store_task(has_succeeded, now);
             });
         });
@@ -325,9 +427,15 @@ impl World {
         self.respond(gateway, 1..40, move |world| {
             let tunnel = world.gateways[gateway.index].tunnels.get(&agent);
             let is_silent = tunnel.is_some_and(|tunnel| tunnel.silent_since_ms.is_some());
-            let process = tunnel.and_then(|tunnel| tunnel.process).filter(|_| !is_silent);
+            let process = tunnel
+                .and_then(|tunnel| tunnel.process)
+                .filter(|_| !is_silent);
             let response = process.map(|process| request(world, process));
-            let delay_ms = if is_silent { AGENT_TIMEOUT_MS..AGENT_TIMEOUT_MS + 1 } else { 1..40 };
+            let delay_ms = if is_silent {
+                AGENT_TIMEOUT_MS..AGENT_TIMEOUT_MS + 1
+            } else {
+                1..40
+            };
             world.respond(gateway, delay_ms, move |world| {
                 world.update(gateway, |controller, now| finish(controller, response, now))
             });

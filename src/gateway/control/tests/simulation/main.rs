@@ -10,7 +10,11 @@
 //! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed gives the same trace every time, and
 //! `WARREN_SIM_TRACE=1` prints it. Real Raft runs under the same controller in `warren-group`'s simulation.
 #![allow(clippy::print_stdout, reason = "prints traces and failed seeds")]
-#![allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "a simulation that cannot go on has failed")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::unwrap_in_result,
+    reason = "a simulation that cannot go on has failed"
+)]
 
 mod clients;
 mod faults;
@@ -37,21 +41,41 @@ fn invariants_hold_under_overlapping_faults() {
     let seeds = from..from + env_number("WARREN_SIM_SEEDS", DEFAULT_SEEDS);
     let run_half = |half| {
         let own = seeds.clone().filter(move |seed| seed % 2 == half);
-        thread::spawn(|| own.map(|seed| (seed, World::new(seed).run())).collect::<Vec<_>>())
+        thread::spawn(|| {
+            own.map(|seed| (seed, World::new(seed).run()))
+                .collect::<Vec<_>>()
+        })
     };
     let mut totals = BTreeMap::<_, u64>::new();
     let mut failed = Vec::new();
-    for (seed, run) in [0, 1].map(run_half).into_iter().flat_map(|half| half.join().unwrap()) {
+    for (seed, run) in [0, 1]
+        .map(run_half)
+        .into_iter()
+        .flat_map(|half| half.join().unwrap())
+    {
         if let Some(violation) = run.violation {
             println!("WARREN_SIM_FROM={seed} WARREN_SIM_SEEDS=1: {violation}");
             failed.push(seed);
         }
-        run.counts.into_iter().for_each(|(event, count)| *totals.entry(event).or_default() += count);
+        run.counts
+            .into_iter()
+            .for_each(|(event, count)| *totals.entry(event).or_default() += count);
     }
     println!("{totals:#?}");
-    assert!(failed.is_empty(), "{} seeds failed: {failed:?}", failed.len());
+    assert!(
+        failed.is_empty(),
+        "{} seeds failed: {failed:?}",
+        failed.len()
+    );
     if seeds.count() as u64 >= DEFAULT_SEEDS {
-        for event in ["merge", "conflict", "quorum_lost", "rollback", "unconfirmed edit", "catch-up"] {
+        for event in [
+            "merge",
+            "conflict",
+            "quorum_lost",
+            "rollback",
+            "unconfirmed edit",
+            "catch-up",
+        ] {
             assert!(totals.contains_key(event), "no seed has covered: {event}");
         }
     }

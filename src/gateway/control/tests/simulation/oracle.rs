@@ -64,8 +64,13 @@ impl Outcome {
 impl ObservedEdit {
     /// Returns the value that the client was promised.
     fn promised(&self) -> Option<&Setting> {
-        let has_succeeded = matches!(self.outcome, Some(Outcome::Acknowledged(_) | Outcome::Pending));
-        self.setting.as_ref().filter(|_| has_succeeded && !self.is_excused)
+        let has_succeeded = matches!(
+            self.outcome,
+            Some(Outcome::Acknowledged(_) | Outcome::Pending)
+        );
+        self.setting
+            .as_ref()
+            .filter(|_| has_succeeded && !self.is_excused)
     }
 }
 
@@ -77,14 +82,27 @@ impl Oracle {
 
     pub(crate) fn begin_edit(&mut self, gateway: usize) -> usize {
         let floor = self.highest_acknowledged;
-        self.edits.push(ObservedEdit { gateway, floor, setting: None, outcome: None, is_excused: false });
+        self.edits.push(ObservedEdit {
+            gateway,
+            floor,
+            setting: None,
+            outcome: None,
+            is_excused: false,
+        });
         self.edits.len() - 1
     }
 
-    pub(crate) fn on_prepared(&mut self, edit: Option<usize>, base: &SignedConfig, settings: &[Setting]) {
+    pub(crate) fn on_prepared(
+        &mut self,
+        edit: Option<usize>,
+        base: &SignedConfig,
+        settings: &[Setting],
+    ) {
         for setting in settings {
-            self.replacements
-                .extend(base.entry(&setting.key()).map(|old| (setting.clone(), old.setting.clone())));
+            self.replacements.extend(
+                base.entry(&setting.key())
+                    .map(|old| (setting.clone(), old.setting.clone())),
+            );
         }
         if let Some(edit) = edit {
             self.edits[edit].setting = settings.first().cloned();
@@ -93,9 +111,15 @@ impl Oracle {
 
     /// While the store keeps its commits, it uses no revision twice, and nothing is merged.
     pub(crate) fn on_commit(&mut self, write: &ConfigWrite) -> Result<(), String> {
-        self.discarded.extend(write.conflicts.iter().map(|conflict| conflict.discarded.clone()));
+        self.discarded.extend(
+            write
+                .conflicts
+                .iter()
+                .map(|conflict| conflict.discarded.clone()),
+        );
         let ConfigVersion { revision, id } = write.next.version();
-        let is_new = self.revisions.insert(revision, id).is_none() && write.next.last_merge().is_none();
+        let is_new =
+            self.revisions.insert(revision, id).is_none() && write.next.last_merge().is_none();
         require(is_new || self.has_store_lost_commits, || {
             format!("revision {revision} is reused, or a merge")
         })
@@ -108,16 +132,31 @@ impl Oracle {
     /// An acknowledged edit is in a Raft log. It follows every edit that was acknowledged before it began.
     pub(crate) fn finish_edit(&mut self, number: usize, outcome: Outcome) -> Result<(), String> {
         self.edits[number].outcome = Some(outcome);
-        let Outcome::Acknowledged(version) = outcome else { return Ok(()) };
+        let Outcome::Acknowledged(version) = outcome else {
+            return Ok(());
+        };
         self.highest_acknowledged = self.highest_acknowledged.max(version.revision);
-        let is_in_order = version.revision > self.edits[number].floor || self.has_store_lost_commits;
-        require(is_in_order, || format!("edit {number} is acknowledged out of order"))?;
+        let is_in_order =
+            version.revision > self.edits[number].floor || self.has_store_lost_commits;
+        require(is_in_order, || {
+            format!("edit {number} is acknowledged out of order")
+        })?;
         self.check_replicated(version, "acknowledged")
     }
 
-    pub(crate) fn check_replicated(&self, version: ConfigVersion, what: &str) -> Result<(), String> {
-        let is_replicated = self.replicated.iter().rev().any(|config| config.follows(version));
-        require(is_replicated, || format!("{version:?} is {what}, but no majority has had it"))
+    pub(crate) fn check_replicated(
+        &self,
+        version: ConfigVersion,
+        what: &str,
+    ) -> Result<(), String> {
+        let is_replicated = self
+            .replicated
+            .iter()
+            .rev()
+            .any(|config| config.follows(version));
+        require(is_replicated, || {
+            format!("{version:?} is {what}, but no majority has had it")
+        })
     }
 
     pub(crate) fn on_gateway_crashed(&mut self, gateway: usize) {
@@ -129,9 +168,15 @@ impl Oracle {
     /// Stops expecting the edits that none of `copies` has. Returns their number.
     pub(crate) fn excuse_edits_not_in(&mut self, copies: &[&SignedConfig]) -> usize {
         let known = self.known_to(copies);
-        let is_lost =
-            |edit: &&mut ObservedEdit| edit.promised().is_some_and(|setting| !known.contains(setting));
-        self.edits.iter_mut().filter(is_lost).map(|edit| edit.is_excused = true).count()
+        let is_lost = |edit: &&mut ObservedEdit| {
+            edit.promised()
+                .is_some_and(|setting| !known.contains(setting))
+        };
+        self.edits
+            .iter_mut()
+            .filter(is_lost)
+            .map(|edit| edit.is_excused = true)
+            .count()
     }
 
     pub(crate) fn has_open_edits(&self) -> bool {
@@ -140,12 +185,15 @@ impl Oracle {
 
     pub(crate) fn check_acknowledged(&self, number: usize) -> Result<(), String> {
         let outcome = self.edits[number].outcome;
-        require(matches!(outcome, Some(Outcome::Acknowledged(_))), || format!("edit {number} is {outcome:?}"))
+        require(matches!(outcome, Some(Outcome::Acknowledged(_))), || {
+            format!("edit {number} is {outcome:?}")
+        })
     }
 
     /// Raft needs no help in a group of three or more whose members keep their logs.
     pub(crate) fn check_grant(&self, grant: &EpochGrant, size: usize) -> Result<(), String> {
-        let may_be_needed = grant.reason == GrantReason::Bootstrap || size <= 2 || self.has_site_lost_state;
+        let may_be_needed =
+            grant.reason == GrantReason::Bootstrap || size <= 2 || self.has_site_lost_state;
         require(may_be_needed, || format!("needless {grant:?}"))
     }
 
@@ -153,25 +201,41 @@ impl Oracle {
     pub(crate) fn check_final_config(&self, config: &SignedConfig) -> Result<(), String> {
         let known = self.known_to(&[config]);
         for (number, edit) in self.edits.iter().enumerate() {
-            let is_kept = edit.promised().is_none_or(|setting| known.contains(setting));
-            require(is_kept, || format!("edit {number} is lost: {:?}", edit.setting))?;
-            let refused = edit.setting.as_ref().filter(|_| edit.outcome == Some(Outcome::Refused));
-            let has_effect =
-                refused.is_some_and(|setting| setting.as_resource().is_some() && known.contains(setting));
-            require(!has_effect, || format!("edit {number} was refused, and has taken effect"))?;
+            let is_kept = edit
+                .promised()
+                .is_none_or(|setting| known.contains(setting));
+            require(is_kept, || {
+                format!("edit {number} is lost: {:?}", edit.setting)
+            })?;
+            let refused = edit
+                .setting
+                .as_ref()
+                .filter(|_| edit.outcome == Some(Outcome::Refused));
+            let has_effect = refused
+                .is_some_and(|setting| setting.as_resource().is_some() && known.contains(setting));
+            require(!has_effect, || {
+                format!("edit {number} was refused, and has taken effect")
+            })?;
         }
         Ok(())
     }
 
     /// Returns the values in `copies` or in the audit log, and those that they have replaced.
     fn known_to(&self, copies: &[&SignedConfig]) -> Vec<Setting> {
-        let present = copies.iter().flat_map(|config| config.entries()).map(|entry| &entry.setting);
+        let present = copies
+            .iter()
+            .flat_map(|config| config.entries())
+            .map(|entry| &entry.setting);
         let mut pending: Vec<_> = present.chain(&self.discarded).collect();
         let mut known = Vec::new();
         while let Some(setting) = pending.pop() {
             if !known.contains(setting) {
-                pending
-                    .extend(self.replacements.iter().filter(|(new, _)| new == setting).map(|(_, old)| old));
+                pending.extend(
+                    self.replacements
+                        .iter()
+                        .filter(|(new, _)| new == setting)
+                        .map(|(_, old)| old),
+                );
                 known.push(setting.clone());
             }
         }
@@ -185,10 +249,15 @@ pub(crate) fn check_decision(old: &RoutingInputs, gateway: &Gateway) -> Result<(
     require(new.config.includes(&old.config), || {
         format!("a gateway has left {:?} behind", old.config.version())
     })?;
-    let mut arrived = new.routable.iter().filter(|(agent, arrival)| old.routable.get(agent) != Some(arrival));
+    let mut arrived = new
+        .routable
+        .iter()
+        .filter(|(agent, arrival)| old.routable.get(agent) != Some(arrival));
     arrived.try_for_each(|(agent, _)| {
         let is_covered = new.config.includes(&gateway.tunnels[agent].first_config);
-        require(is_covered, || format!("{agent} gets sessions from a gateway that lacks its config"))
+        require(is_covered, || {
+            format!("{agent} gets sessions from a gateway that lacks its config")
+        })
     })
 }
 

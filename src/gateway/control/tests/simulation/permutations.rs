@@ -34,7 +34,10 @@ enum StoreFate {
 fn pair_gets_a_new_epoch_only_if_one_agent_is_cut_off_from_everything() {
     for gateways in [1, 2] {
         for bits in 0..8 {
-            let partition = Partition { peer_link: bits & 1 != 0, uplinks: [bits & 2 != 0, bits & 4 != 0] };
+            let partition = Partition {
+                peer_link: bits & 1 != 0,
+                uplinks: [bits & 2 != 0, bits & 4 != 0],
+            };
             check_partition(start(bits, gateways, 2), partition);
         }
     }
@@ -46,9 +49,16 @@ fn every_combination_of_restores_converges_without_losing_a_surviving_change() {
     let mut seed = 0;
     for size in 1..=3 {
         let fates = [AgentFate::Untouched, AgentFate::Restored, AgentFate::Wiped];
-        sites = sites.iter().flat_map(|site| fates.map(|fate| [&site[..], &[fate]].concat())).collect();
+        sites = sites
+            .iter()
+            .flat_map(|site| fates.map(|fate| [&site[..], &[fate]].concat()))
+            .collect();
         for agents in &sites {
-            for store in [StoreFate::Untouched, StoreFate::Restored, StoreFate::RestoredWithGateways] {
+            for store in [
+                StoreFate::Untouched,
+                StoreFate::Restored,
+                StoreFate::RestoredWithGateways,
+            ] {
                 for gateways in [1, 2] {
                     seed += 1;
                     check_restore(start(seed, gateways, size), agents, store);
@@ -76,12 +86,19 @@ fn check_partition(mut world: World, partition: Partition) {
 }
 
 fn check_restore(mut world: World, agents: &[AgentFate], store: StoreFate) {
-    let case = format!("{agents:?} and {store:?} with {} gateways", world.gateways.len());
+    let case = format!(
+        "{agents:?} and {store:?} with {} gateways",
+        world.gateways.len()
+    );
     world.has_clients = true;
     world.run_client();
     world.run_for(EDITING_MS);
     world.store.backup = world.store.row.clone();
-    let backups: Vec<_> = world.agents.iter().map(|agent| agent.disk.clone()).collect();
+    let backups: Vec<_> = world
+        .agents
+        .iter()
+        .map(|agent| agent.disk.clone())
+        .collect();
     assert_eq!(world.try_edit(), Ok(()), "{case}");
     for (process, backup) in backups.into_iter().enumerate() {
         match agents[process] {

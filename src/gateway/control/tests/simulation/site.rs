@@ -68,8 +68,13 @@ struct LogPosition {
 
 impl LogPosition {
     fn set_role(&mut self, agent: AgentId, role: MembershipRole) {
-        Arc::make_mut(&mut self.members)
-            .insert(agent, MemberInfo { role: Some(role), ..MemberInfo::default() });
+        Arc::make_mut(&mut self.members).insert(
+            agent,
+            MemberInfo {
+                role: Some(role),
+                ..MemberInfo::default()
+            },
+        );
         self.voters = voters_of(&self.members);
         self.reported = ReportedMembers::new(self.members.clone());
     }
@@ -90,7 +95,14 @@ impl Agent {
     }
 
     pub(crate) fn report(&self) -> AgentReport {
-        let Disk { config, last, applied, grant, known_voters, .. } = &self.disk;
+        let Disk {
+            config,
+            last,
+            applied,
+            grant,
+            known_voters,
+            ..
+        } = &self.disk;
         AgentReport {
             epoch: last.epoch,
             applied: applied.index,
@@ -113,8 +125,24 @@ impl Agent {
     }
 
     pub(crate) fn describe(&self) -> String {
-        let Disk { config, term, last: LogPosition { epoch, index, voters, .. }, .. } = &self.disk;
-        let Self { id, leader, uplinks, .. } = self;
+        let Disk {
+            config,
+            term,
+            last:
+                LogPosition {
+                    epoch,
+                    index,
+                    voters,
+                    ..
+                },
+            ..
+        } = &self.disk;
+        let Self {
+            id,
+            leader,
+            uplinks,
+            ..
+        } = self;
         format!(
             "{id} at {uplinks:?}: revision {}, epoch {epoch}, term {term}, index {index}, {voters:?}, leader {leader:?}",
             config.revision()
@@ -123,7 +151,11 @@ impl Agent {
 
     pub(crate) fn export(&self, version: ConfigVersion) -> SignedConfig {
         let replicated = &self.disk.applied.state.signed_config;
-        SignedConfig::clone(if replicated.version() == version { replicated } else { &self.disk.config })
+        SignedConfig::clone(if replicated.version() == version {
+            replicated
+        } else {
+            &self.disk.config
+        })
     }
 
     fn apply_log(&mut self) {
@@ -149,16 +181,17 @@ impl Agent {
 
     /// Does what an agent does with the gateway's statement of the voters, and with a grant.
     fn update_trust(&mut self, voters: Option<Signed<VoterStatement>>, grant: Option<SignedGrant>) {
-        let position =
-            |voters: &Option<Signed<VoterStatement>>| voters.as_ref().map(|signed| signed.set.position());
+        let position = |voters: &Option<Signed<VoterStatement>>| {
+            voters.as_ref().map(|signed| signed.set.position())
+        };
         if position(&voters) > position(&self.disk.known_voters) {
             self.disk.known_voters = voters;
         }
         let known_epoch = position(&self.disk.known_voters).map_or(0, |(epoch, _)| epoch);
         let is_needed =
             |grant: &SignedGrant| grant.reason != GrantReason::QuorumLost || self.leader.is_none();
-        if let Some(grant) =
-            grant.filter(|grant| grant.epoch > self.disk.last.epoch.max(known_epoch) && is_needed(grant))
+        if let Some(grant) = grant
+            .filter(|grant| grant.epoch > self.disk.last.epoch.max(known_epoch) && is_needed(grant))
         {
             self.start_epoch(grant);
         } else if known_epoch > self.disk.last.epoch && self.disk.last.epoch > 0 {
@@ -178,7 +211,9 @@ impl World {
         let now = self.clock(gateway);
         let controller = &mut self.gateways[0].controller;
         controller.on_loaded(self.store.row.clone());
-        let write = controller.grant(self.agents[0].id, GrantReason::Bootstrap, now).unwrap();
+        let write = controller
+            .grant(self.agents[0].id, GrantReason::Bootstrap, now)
+            .unwrap();
         self.commit_site(&write);
         self.agents[0].start_epoch(write.grant.unwrap());
         for index in 0..self.gateways.len() {
@@ -190,7 +225,9 @@ impl World {
 
     /// Connects a process to one or two gateways.
     pub(crate) fn choose_uplinks(&mut self, process: usize) {
-        self.agents[process].uplinks = [0; 2].map(|_| self.rng.random_range(0..self.gateways.len())).into();
+        self.agents[process].uplinks = [0; 2]
+            .map(|_| self.rng.random_range(0..self.gateways.len()))
+            .into();
     }
 
     pub(crate) fn receive_update(
@@ -199,21 +236,34 @@ impl World {
         update: ConfigUpdate,
         is_catch_up: bool,
     ) -> InstallResult {
-        let result =
-            if is_catch_up { self.catch_up(process, &update) } else { self.propose(process, update) };
+        let result = if is_catch_up {
+            self.catch_up(process, &update)
+        } else {
+            self.propose(process, update)
+        };
         self.send_reports();
         result
     }
 
     pub(crate) fn send_trust_updates(&mut self, gateway: GatewayRef) {
         let own = &self.gateways[gateway.index];
-        let open = own.tunnels.values().filter(|tunnel| tunnel.silent_since_ms.is_none());
+        let open = own
+            .tunnels
+            .values()
+            .filter(|tunnel| tunnel.silent_since_ms.is_none());
         for process in open.filter_map(|tunnel| tunnel.process).collect::<Vec<_>>() {
             let decision = &self.gateways[gateway.index].decision;
             let voters = decision.signed_voters.clone();
-            let grant = decision.grant.clone().filter(|grant| grant.seed == self.agents[process].id);
+            let grant = decision
+                .grant
+                .clone()
+                .filter(|grant| grant.seed == self.agents[process].id);
             self.after(1..40, move |world| {
-                if let Some(agent) = world.agents.get_mut(process).filter(|agent| agent.is_running) {
+                if let Some(agent) = world
+                    .agents
+                    .get_mut(process)
+                    .filter(|agent| agent.is_running)
+                {
                     agent.update_trust(voters, grant);
                 }
             });
@@ -226,7 +276,10 @@ impl World {
         for index in 0..self.gateways.len() {
             let gateway = self.gateway_ref(index);
             let tunnels = &mut self.gateways[index].tunnels;
-            let Some(tunnel) = tunnels.get_mut(&id).filter(|tunnel| tunnel.process == Some(process)) else {
+            let Some(tunnel) = tunnels
+                .get_mut(&id)
+                .filter(|tunnel| tunnel.process == Some(process))
+            else {
                 continue;
             };
             tunnel.silent_since_ms.get_or_insert(self.now);
@@ -234,7 +287,9 @@ impl World {
                 tunnels.remove(&id);
             }
             for delay_ms in [0, SUSPECT_TIMEOUT_MS, DEAD_TIMEOUT_MS] {
-                self.respond(gateway, delay_ms..delay_ms + 1, move |world| world.update(gateway, |_, _| ()));
+                self.respond(gateway, delay_ms..delay_ms + 1, move |world| {
+                    world.update(gateway, |_, _| ())
+                });
             }
         }
     }
@@ -253,7 +308,8 @@ impl World {
     fn run_raft(&mut self, process: usize) {
         match self.agents[process].leader {
             Some((leader, _)) if leader == process => self.lead(process),
-            Some((leader, _)) if self.is_leader(leader) && self.followers_of(leader).contains(&process) => {}
+            Some((leader, _))
+                if self.is_leader(leader) && self.followers_of(leader).contains(&process) => {}
             Some(_) => self.agents[process].leader = None,
             None if self.rng.random_bool(0.3) => self.campaign(process),
             None => {}
@@ -263,18 +319,38 @@ impl World {
     fn campaign(&mut self, candidate: usize) {
         let own = &self.agents[candidate].disk.last;
         let is_willing = |process: &usize| {
-            let Agent { disk: Disk { last, .. }, leader, .. } = &self.agents[*process];
-            leader.is_none() && last.epoch == own.epoch && (last.term, last.index) <= (own.term, own.index)
+            let Agent {
+                disk: Disk { last, .. },
+                leader,
+                ..
+            } = &self.agents[*process];
+            leader.is_none()
+                && last.epoch == own.epoch
+                && (last.term, last.index) <= (own.term, own.index)
         };
-        let willing: Vec<_> = self.reachable_from(candidate).into_iter().filter(is_willing).collect();
-        if !own.voters.contains(&self.agents[candidate].id) || !self.is_majority(candidate, &willing) {
+        let willing: Vec<_> = self
+            .reachable_from(candidate)
+            .into_iter()
+            .filter(is_willing)
+            .collect();
+        if !own.voters.contains(&self.agents[candidate].id)
+            || !self.is_majority(candidate, &willing)
+        {
             return;
         }
-        let term = willing.iter().map(|process| self.agents[*process].disk.term).max().unwrap() + 1;
+        let term = willing
+            .iter()
+            .map(|process| self.agents[*process].disk.term)
+            .max()
+            .unwrap()
+            + 1;
         let agent = &mut self.agents[candidate];
         agent.disk.term = term;
         agent.leader = Some((candidate, agent.id));
-        self.record("election", format_args!("process {candidate} in term {term}"));
+        self.record(
+            "election",
+            format_args!("process {candidate} in term {term}"),
+        );
         self.append(candidate, |_| ());
     }
 
@@ -286,11 +362,16 @@ impl World {
         }
         let followers = self.followers_of(leader);
         let last = &self.agents[leader].disk.last;
-        let newcomer =
-            followers.iter().map(|process| self.agents[*process].id).find(|id| !last.voters.contains(id));
+        let newcomer = followers
+            .iter()
+            .map(|process| self.agents[*process].id)
+            .find(|id| !last.voters.contains(id));
         if let Some(id) = newcomer {
-            let role =
-                if last.members.contains_key(&id) { MembershipRole::Voter } else { MembershipRole::Learner };
+            let role = if last.members.contains_key(&id) {
+                MembershipRole::Voter
+            } else {
+                MembershipRole::Learner
+            };
             self.append(leader, |log| log.set_role(id, role));
         }
         self.replicate(leader);
@@ -304,7 +385,8 @@ impl World {
     fn propose(&mut self, process: usize, update: ConfigUpdate) -> InstallResult {
         let leader = self.agents[process].leader.map(|(leader, _)| leader);
         let leader = leader.filter(|leader| self.is_leader(*leader) && self.has_quorum(*leader));
-        let Some(leader) = leader.filter(|leader| self.followers_of(*leader).contains(&process)) else {
+        let Some(leader) = leader.filter(|leader| self.followers_of(*leader).contains(&process))
+        else {
             return InstallResult::Failed;
         };
         let proposal = Proposal {
@@ -313,19 +395,29 @@ impl World {
             command: GroupCommand::Install { update },
         };
         let result = self.append(leader, |log| Arc::make_mut(&mut log.state).apply(&proposal));
-        self.oracle.on_replicated(&self.agents[leader].disk.last.state.signed_config);
-        result.map_or_else(|rejection| InstallResult::Rejected(rejection.to_string()), InstallResult::Applied)
+        self.oracle
+            .on_replicated(&self.agents[leader].disk.last.state.signed_config);
+        result.map_or_else(
+            |rejection| InstallResult::Rejected(rejection.to_string()),
+            InstallResult::Applied,
+        )
     }
 
     fn catch_up(&mut self, process: usize, update: &ConfigUpdate) -> InstallResult {
-        self.check(self.oracle.check_replicated(update.head.version, "sent around the group"));
+        self.check(
+            self.oracle
+                .check_replicated(update.head.version, "sent around the group"),
+        );
         let config = &mut self.agents[process].disk.config;
         let previous_revision = config.revision();
         match config.with_update(update) {
             Ok(updated) => *config = Arc::new(updated),
             Err(mismatch) => return InstallResult::Rejected(mismatch.to_string()),
         }
-        InstallResult::Applied(AppliedProposal { config: config.version(), previous_revision })
+        InstallResult::Applied(AppliedProposal {
+            config: config.version(),
+            previous_revision,
+        })
     }
 
     /// Commits an entry. The leader must have a quorum.
@@ -340,7 +432,11 @@ impl World {
     }
 
     fn replicate(&mut self, leader: usize) {
-        let Agent { id, disk: Disk { term, last, .. }, .. } = &self.agents[leader];
+        let Agent {
+            id,
+            disk: Disk { term, last, .. },
+            ..
+        } = &self.agents[leader];
         let following = Some((leader, *id));
         let term = *term;
         let last = last.clone();
@@ -374,9 +470,16 @@ impl World {
         let own = &self.agents[leader].disk;
         let mut followers = self.reachable_from(leader);
         followers.retain(|process| {
-            let Disk { term, last, known_voters, .. } = &self.agents[*process].disk;
+            let Disk {
+                term,
+                last,
+                known_voters,
+                ..
+            } = &self.agents[*process].disk;
             let may_join = last.epoch == 0
-                && known_voters.as_ref().is_none_or(|known| known.set.epoch <= own.last.epoch);
+                && known_voters
+                    .as_ref()
+                    .is_none_or(|known| known.set.epoch <= own.last.epoch);
             may_join || last.epoch == own.last.epoch && *term <= own.term
         });
         followers
@@ -396,7 +499,12 @@ impl World {
 
     fn is_majority(&self, process: usize, others: &[usize]) -> bool {
         let voters = &self.agents[process].disk.last.voters;
-        others.iter().filter(|other| voters.contains(&self.agents[**other].id)).count() * 2 > voters.len()
+        others
+            .iter()
+            .filter(|other| voters.contains(&self.agents[**other].id))
+            .count()
+            * 2
+            > voters.len()
     }
 
     /// Opens the missing tunnels. A clone replaces its original at a gateway.
@@ -404,8 +512,9 @@ impl World {
         let id = self.agents[process].id;
         for index in self.agents[process].uplinks.clone() {
             let gateway = self.gateway_ref(index);
-            let is_open =
-                |tunnel: &Tunnel| tunnel.silent_since_ms.is_none() && tunnel.process >= Some(process);
+            let is_open = |tunnel: &Tunnel| {
+                tunnel.silent_since_ms.is_none() && tunnel.process >= Some(process)
+            };
             if !self.is_running(gateway)
                 || self.gateways[index].tunnels.get(&id).is_some_and(is_open)
                 || self.rng.random_bool(0.7)
@@ -446,7 +555,8 @@ impl World {
                             && tunnel.opened_ms <= sent_ms
                             && tunnel.silent_since_ms.is_none()
                     };
-                    if let Some(tunnel) = world.gateways[index].tunnels.get_mut(&id).filter(is_own) {
+                    if let Some(tunnel) = world.gateways[index].tunnels.get_mut(&id).filter(is_own)
+                    {
                         tunnel.report = Some(report.clone());
                         world.update(world.gateway_ref(index), |_, _| ());
                     }

@@ -60,7 +60,14 @@ impl World {
         for conflict in &write.conflicts {
             self.record("conflict", format_args!("{}", conflict.kept.key()));
         }
-        self.record("commit", format_args!("{:?} after {:?}", write.next.version(), write.base.version()));
+        self.record(
+            "commit",
+            format_args!(
+                "{:?} after {:?}",
+                write.next.version(),
+                write.base.version()
+            ),
+        );
         let result = self.oracle.on_commit(write);
         self.check(result);
         self.store.row.config = write.next.clone();

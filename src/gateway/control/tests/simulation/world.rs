@@ -96,7 +96,10 @@ impl World {
         self.converge("converge after the final edit");
         let result = self.oracle.check_final_config(&self.store.row.config);
         self.check(result);
-        Run { digest: self.hasher.finish(), ..self.run }
+        Run {
+            digest: self.hasher.finish(),
+            ..self.run
+        }
     }
 
     /// Schedules an event after a random delay.
@@ -107,7 +110,8 @@ impl World {
 
     pub(crate) fn at(&mut self, at_ms: u64, event: impl FnOnce(&mut Self) + 'static) {
         self.events_scheduled += 1;
-        self.queue.insert((at_ms, self.events_scheduled), Box::new(event));
+        self.queue
+            .insert((at_ms, self.events_scheduled), Box::new(event));
     }
 
     /// Counts an event, and adds it to the trace.
@@ -122,7 +126,9 @@ impl World {
 
     pub(crate) fn check(&mut self, result: Result<(), String>) {
         if let Err(violation) = result {
-            self.run.violation.get_or_insert(format!("at {} ms: {violation}", self.now));
+            self.run
+                .violation
+                .get_or_insert(format!("at {} ms: {violation}", self.now));
         }
     }
 
@@ -167,7 +173,9 @@ impl World {
         };
         if !self.agents.iter().all(is_in_sync) {
             let agents: Vec<_> = self.agents.iter().map(Agent::describe).collect();
-            return Err(format!("the store has {config:?} and {voters:?}, but: {agents:#?}"));
+            return Err(format!(
+                "the store has {config:?} and {voters:?}, but: {agents:#?}"
+            ));
         }
         if voters.voters.len() != self.size || self.oracle.has_open_edits() {
             return Err(format!("the store has {voters:?}, or an edit is open"));

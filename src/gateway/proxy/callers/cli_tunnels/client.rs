@@ -42,8 +42,17 @@ impl TunnelClient {
     ) -> Self {
         let token = tracker.track(principal);
         let credential = tracker.track_renewable(&token);
-        let state = Mutex::new(ClientState { token, resources: BTreeMap::new() });
-        Self { bundle_id, credential, process_id, tracker, state }
+        let state = Mutex::new(ClientState {
+            token,
+            resources: BTreeMap::new(),
+        });
+        Self {
+            bundle_id,
+            credential,
+            process_id,
+            tracker,
+            state,
+        }
     }
 
     /// Returns the owner of the current token.
@@ -70,22 +79,35 @@ impl TunnelClient {
         let mut state = self.state.lock();
         let ClientState { token, resources } = &mut *state;
         let key = resolve(&token.principal())?;
-        let credential = resources.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let credential = self.tracker.track_renewable(token);
-            resources.retain(|_, credential| credential.strong_count() > 0);
-            resources.insert(key.clone(), Arc::downgrade(&credential));
-            credential
-        });
+        let credential = resources
+            .get(&key)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                let credential = self.tracker.track_renewable(token);
+                resources.retain(|_, credential| credential.strong_count() > 0);
+                resources.insert(key.clone(), Arc::downgrade(&credential));
+                credential
+            });
         Ok((key, credential))
     }
 
     /// Switches to the token of `principal`. Sessions to resources that it does not allow stay with their old
     /// token, and end with it.
-    pub(super) fn renew(&self, principal: Principal, is_allowed: impl Fn(&Principal, &ResourceKey) -> bool) {
+    pub(super) fn renew(
+        &self,
+        principal: Principal,
+        is_allowed: impl Fn(&Principal, &ResourceKey) -> bool,
+    ) {
         let token = self.tracker.track(principal);
         let mut state = self.state.lock();
-        state.resources.retain(|key, _| is_allowed(&token.principal(), key));
-        let extended = state.resources.values().filter_map(Weak::upgrade).chain([self.credential.clone()]);
+        state
+            .resources
+            .retain(|key, _| is_allowed(&token.principal(), key));
+        let extended = state
+            .resources
+            .values()
+            .filter_map(Weak::upgrade)
+            .chain([self.credential.clone()]);
         self.tracker.renew(&extended.collect::<Vec<_>>(), &token);
         state.token = token;
     }

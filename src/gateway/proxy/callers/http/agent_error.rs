@@ -33,10 +33,17 @@ pub(super) fn add_context(
     context: &FailureContext,
 ) -> Option<(Bytes, String)> {
     let text = String::from_utf8_lossy(body);
-    let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let (is_json, is_xml) =
-        content_type.map_or((false, false), |kind| (kind.contains("json"), kind.contains("xml")));
-    let in_header = head.headers.get(ERROR_HEADER).and_then(|cause| cause.to_str().ok());
+    let content_type = head
+        .headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|kind| kind.to_str().ok());
+    let (is_json, is_xml) = content_type.map_or((false, false), |kind| {
+        (kind.contains("json"), kind.contains("xml"))
+    });
+    let in_header = head
+        .headers
+        .get(ERROR_HEADER)
+        .and_then(|cause| cause.to_str().ok());
     let default_cause = in_header.unwrap_or(describe_status(head.status)).to_owned();
     let compose = |cause: &str| context.compose(cause, MAX_MESSAGE_LEN);
     let has_s3_message = is_xml && text.contains("<Message>");
@@ -62,17 +69,38 @@ pub(super) fn add_context(
         let mut body = parts.next()?.to_owned();
         for part in parts {
             let (escaped, rest) = part.split_once("</Message>")?;
-            let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&amp;", "&")];
-            cause = entities.into_iter().fold(escaped.to_owned(), |text, (from, to)| text.replace(from, to));
-            body.extend(["<Message>", &escape_xml(&compose(&cause)), "</Message>", rest]);
+            let entities = [
+                ("&lt;", "<"),
+                ("&gt;", ">"),
+                ("&quot;", "\""),
+                ("&amp;", "&"),
+            ];
+            cause = entities
+                .into_iter()
+                .fold(escaped.to_owned(), |text, (from, to)| {
+                    text.replace(from, to)
+                });
+            body.extend([
+                "<Message>",
+                &escape_xml(&compose(&cause)),
+                "</Message>",
+                rest,
+            ]);
         }
         (cause, body)
     } else if is_xml && !text.is_empty() {
         // Clients parse WebDAV's error conditions (RFC 4918, section 16).
         (default_cause, text.to_string())
     } else {
-        let cause = if text.trim().is_empty() { default_cause } else { text.trim().to_owned() };
-        head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        let cause = if text.trim().is_empty() {
+            default_cause
+        } else {
+            text.trim().to_owned()
+        };
+        head.headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/plain; charset=utf-8"),
+        );
         let body = compose(&cause) + "\n";
         (cause, body)
     };
@@ -93,7 +121,9 @@ const fn describe_status(status: StatusCode) -> &'static str {
         403 => "the folder is read-only, or the agent's file system denies access to this path",
         413 => "the file is larger than the folder's `max_file_size` setting",
         423 => "the file is locked",
-        507 => "the disk is full, or its free space has dropped to the folder's `min_free_space` limit",
+        507 => {
+            "the disk is full, or its free space has dropped to the folder's `min_free_space` limit"
+        }
         _ => "the agent failed to serve the request",
     }
 }
@@ -106,11 +136,18 @@ mod tests {
 
     #[test]
     fn context_is_added_in_the_format_of_the_body() {
-        let context = FailureContext { session: "7".to_owned(), ..FailureContext::gateway("x") };
+        let context = FailureContext {
+            session: "7".to_owned(),
+            ..FailureContext::gateway("x")
+        };
         for (content_type, body, expected) in [
             ("text/plain", "no\n", Some("no$\n")),
             ("text/plain", "", Some("the file is locked$\n")),
-            ("application/json", r#"{"error":"no"}"#, Some("{\"error\":\"no$\"}\n")),
+            (
+                "application/json",
+                r#"{"error":"no"}"#,
+                Some("{\"error\":\"no$\"}\n"),
+            ),
             ("application/json", r#"{"exit_code":1}"#, None),
             (
                 "application/xml",
@@ -129,10 +166,14 @@ mod tests {
             ),
             ("application/xml", "<D:error/>", Some("<D:error/>")),
         ] {
-            let response = Response::builder().status(423).header("content-type", content_type).body(());
+            let response = Response::builder()
+                .status(423)
+                .header("content-type", content_type)
+                .body(());
             let (mut head, ()) = response.unwrap().into_parts();
             let actual = add_context(&mut head, body.as_bytes(), &context).map(|(body, _)| body);
-            let expected = expected.map(|text| text.replace('$', " (Warren gateway: x, session 7)"));
+            let expected =
+                expected.map(|text| text.replace('$', " (Warren gateway: x, session 7)"));
             assert_eq!(actual, expected.map(Bytes::from));
             assert_eq!(head.headers.contains_key(ERROR_HEADER), actual.is_some());
         }

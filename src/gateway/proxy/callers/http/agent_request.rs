@@ -24,9 +24,9 @@ use warren_core::{
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
-        ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER, defer_body_until_continue,
-        error_header_value, expects_continue, is_retryable, is_service_failure, is_upgrade_request,
-        may_use_pooled_connection, requires_http2,
+        ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER,
+        defer_body_until_continue, error_header_value, expects_continue, is_retryable,
+        is_service_failure, is_upgrade_request, may_use_pooled_connection, requires_http2,
     },
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
@@ -77,9 +77,15 @@ enum UpstreamError {
     /// The session could not be opened, or the caller has lost access.
     Refused(OpenFailure),
     /// The session was lost before the application responded.
-    Lost { context: Box<FailureContext>, detail: String },
+    Lost {
+        context: Box<FailureContext>,
+        detail: String,
+    },
     /// The client would repeat the request forever.
-    RedirectLoop { context: Box<FailureContext>, detail: String },
+    RedirectLoop {
+        context: Box<FailureContext>,
+        detail: String,
+    },
 }
 
 impl HttpConnection {
@@ -98,28 +104,40 @@ impl HttpConnection {
         };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
         let name = access.caller_name();
-        let forwarded = ForwardedCaller { address: self.remote_addr.ip(), name: &name };
+        let forwarded = ForwardedCaller {
+            address: self.remote_addr.ip(),
+            name: &name,
+        };
         policy.rewriter.rewrite_request(&mut head, forwarded);
         if policy.has_commands {
             command_outcome::request_trailers(&mut head.headers);
         }
         if is_chunked && !preface.is_http2 {
             // Without this header, hyper would omit the body of a `GET`.
-            head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+            head.headers.insert(
+                header::TRANSFER_ENCODING,
+                HeaderValue::from_static("chunked"),
+            );
         }
         let method = head.method.clone();
         let uri = head.uri.clone();
-        let continued = (expects_continue(&head) && !body.is_end_stream()).then(CancellationToken::new);
+        let continued =
+            (expects_continue(&head) && !body.is_end_stream()).then(CancellationToken::new);
         let request = Request::from_parts(head, body);
         let (head, body) = match continued.clone() {
-            Some(continued) => defer_body_until_continue(request, continued).map(Body::new).into_parts(),
+            Some(continued) => defer_body_until_continue(request, continued)
+                .map(Body::new)
+                .into_parts(),
             None => request.map(Body::new).into_parts(),
         };
         let result = self.send_with_retries(head, body, &access, preface).await;
         // The caller may or may not send a body that was never asked for, so no request can follow it.
         let close = continued.filter(|continued| !continued.is_cancelled());
         let close = close.map(|_| (header::CONNECTION, HeaderValue::from_static("close")));
-        let UpstreamResponse { mut response, guard } = match result {
+        let UpstreamResponse {
+            mut response,
+            guard,
+        } = match result {
             Ok(upstream) => upstream,
             Err(error) => {
                 let mut response = error.into_response(&summary, &policy);
@@ -128,18 +146,23 @@ impl HttpConnection {
             }
         };
         if let Some(origin) =
-            policy.rewriter.find_redirect_loop(&method, &uri, response.status(), response.headers())
+            policy
+                .rewriter
+                .find_redirect_loop(&method, &uri, response.status(), response.headers())
         {
             let detail = format!(
                 "the application redirects to the same path at {}; set the resource's target port and `tls` to match",
                 origin.url()
             );
-            let context = Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
+            let context =
+                Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
             guard.end(SessionOutcome::Closed, format!("{summary} 502: {detail}"));
-            return UpstreamError::RedirectLoop { context, detail }.into_response(&summary, &policy);
+            return UpstreamError::RedirectLoop { context, detail }
+                .into_response(&summary, &policy);
         }
         summary = format!("{summary} {}", response.status().as_u16());
-        let application = (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
+        let application =
+            (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
         policy.rewriter.rewrite_response(&mut head);
         head.headers.extend(close.filter(|_| application.is_none()));
@@ -157,9 +180,11 @@ impl HttpConnection {
         };
         let reply = match is_agent_error {
             true => {
-                let context = self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
+                let context =
+                    self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
                 let is_logged = !is_served_by_agent || is_service_failure(head.status);
-                explain_agent_error(&mut head, reply, &context, policy.has_commands, is_logged).await
+                explain_agent_error(&mut head, reply, &context, policy.has_commands, is_logged)
+                    .await
             }
             false => reply,
         };
@@ -194,7 +219,12 @@ impl HttpConnection {
         reason: &'static str,
         guard: &RequestSession,
     ) -> FailureContext {
-        self.services().dispatcher.failure_context(hop, reason, &self.resource_key, guard.recorder())
+        self.services().dispatcher.failure_context(
+            hop,
+            reason,
+            &self.resource_key,
+            guard.recorder(),
+        )
     }
 
     /// Sends the request, and retries if it is idempotent and its session is lost.
@@ -205,9 +235,12 @@ impl HttpConnection {
         access: &Access,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        let may_reuse =
-            preface.may_retry && !preface.is_http2 && self.frontend.session_pool.has_sessions(access);
-        let mut routed = may_reuse.then(|| self.services().dispatcher.route_request(access)).flatten();
+        let may_reuse = preface.may_retry
+            && !preface.is_http2
+            && self.frontend.session_pool.has_sessions(access);
+        let mut routed = may_reuse
+            .then(|| self.services().dispatcher.route_request(access))
+            .flatten();
         // If the pooled session has closed, the request falls back to a new one.
         if let Some(result) = self.send_on_pooled(&head, access, &mut routed).await {
             return result;
@@ -223,7 +256,10 @@ impl HttpConnection {
                 is_idempotent,
                 routed: routed.take(),
             };
-            match self.send_on_new_session(request, access, preface, purpose, &mut has_response).await {
+            match self
+                .send_on_new_session(request, access, preface, purpose, &mut has_response)
+                .await
+            {
                 // The application has executed the request, and only the response body was lost.
                 outcome if has_response && !head.method.is_safe() => return outcome,
                 Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
@@ -248,19 +284,27 @@ impl HttpConnection {
             let reuse_info = session.reuse_info.clone();
             Some((session, reuse_info))
         };
-        let reused = self.services().dispatcher.reuse_session(access, routed.take()?, take);
+        let reused = self
+            .services()
+            .dispatcher
+            .reuse_session(access, routed.take()?, take);
         let (mut session, guard) = reused.map_err(|chosen| *routed = Some(chosen)).ok()?;
         let mut request = Request::from_parts(head.clone(), Body::empty());
         guard.set_request(request_summary(request.method(), request.uri()));
-        request.headers_mut().insert(SESSION_HEADER, error_header_value(&guard.recorder().public_id()));
+        request.headers_mut().insert(
+            SESSION_HEADER,
+            error_header_value(&guard.recorder().public_id()),
+        );
         let exchange = async {
             session.sender.ready().await?;
             // An idle session may just have been closed, so only a response says something about the target.
             let classify = |result: &hyper::Result<_>, after| {
                 result.as_ref().ok().map(|head| classify_head(head, after))
             };
-            let result = observe_response(&guard, session.sender.send_request(request), classify).await;
-            self.buffer_or_stream_response(result, session, access).await
+            let result =
+                observe_response(&guard, session.sender.send_request(request), classify).await;
+            self.buffer_or_stream_response(result, session, access)
+                .await
         };
         let read = tokio::select! {
             read = exchange => read,
@@ -270,7 +314,10 @@ impl HttpConnection {
             Ok(response) => Some(Ok(UpstreamResponse { response, guard })),
             Err(error) => {
                 let detail = describe_error(&error);
-                debug!(session = guard.id(), detail, "pooled session closed before the target responded");
+                debug!(
+                    session = guard.id(),
+                    detail, "pooled session closed before the target responded"
+                );
                 guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail);
                 None
             }
@@ -290,12 +337,20 @@ impl HttpConnection {
         let stream = PendingStream::default();
         let summary = request_summary(request.method(), request.uri());
         let started = start_request(request, stream.clone(), preface.is_http2).await;
-        let StartedRequest { response_future, sender, client, stall_detector } =
-            started.map_err(|error| UpstreamError::Lost {
-                context: Box::new(FailureContext::gateway("no_response")),
-                detail: describe_error(&error),
-            })?;
-        let opened = self.services().dispatcher.open_request_session(&stream, access.clone(), purpose).await;
+        let StartedRequest {
+            response_future,
+            sender,
+            client,
+            stall_detector,
+        } = started.map_err(|error| UpstreamError::Lost {
+            context: Box::new(FailureContext::gateway("no_response")),
+            detail: describe_error(&error),
+        })?;
+        let opened = self
+            .services()
+            .dispatcher
+            .open_request_session(&stream, access.clone(), purpose)
+            .await;
         let guard = opened.map_err(UpstreamError::Refused)?;
         guard.set_request(summary);
         drop(stream);
@@ -304,15 +359,20 @@ impl HttpConnection {
             // The agent's reset can overtake the head of a truncated response.
             *has_response = match &result {
                 Ok(_) => true,
-                Err(error) => {
-                    session_error(error).is_some_and(|reset| reset.reason == ResetReason::TargetReset)
-                }
+                Err(error) => session_error(error)
+                    .is_some_and(|reset| reset.reason == ResetReason::TargetReset),
             };
             match sender {
                 Some(sender) => {
                     let reuse_info = guard.reusable().clone();
-                    let session = PooledSession { sender, client, stall_detector, reuse_info };
-                    self.buffer_or_stream_response(result, session, access).await
+                    let session = PooledSession {
+                        sender,
+                        client,
+                        stall_detector,
+                        reuse_info,
+                    };
+                    self.buffer_or_stream_response(result, session, access)
+                        .await
                 }
                 None => result.map(|response| {
                     response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))
@@ -328,18 +388,23 @@ impl HttpConnection {
             Err(error) => {
                 let agent = guard.recorder().agent_label();
                 let (hop, detail) = match session_error(&error) {
-                    Some(reset) if reset.reason == ResetReason::TargetReset => {
-                        (FailureHop::Agent, format!("{agent} aborted the response: {}", reset.detail))
-                    }
+                    Some(reset) if reset.reason == ResetReason::TargetReset => (
+                        FailureHop::Agent,
+                        format!("{agent} aborted the response: {}", reset.detail),
+                    ),
                     _ => {
                         let cause = describe_error(&error);
-                        let detail =
-                            format!("lost the session through {agent} before the response arrived: {cause}");
+                        let detail = format!(
+                            "lost the session through {agent} before the response arrived: {cause}"
+                        );
                         (FailureHop::Gateway, detail)
                     }
                 };
                 let context = Box::new(self.failure_context(hop, "no_response", &guard));
-                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail.clone());
+                guard.end(
+                    SessionOutcome::Reset(ResetReason::TargetReset),
+                    detail.clone(),
+                );
                 Err(UpstreamError::Lost { context, detail })
             }
         }
@@ -349,8 +414,15 @@ impl HttpConnection {
     fn end_denied(&self, guard: RequestSession, denial: Denial) -> UpstreamError {
         let failure = denial.failure();
         let context = Box::new(self.failure_context(FailureHop::Gateway, failure.as_str(), &guard));
-        guard.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
-        UpstreamError::Refused(OpenFailure { failure, detail: denial.to_string(), context })
+        guard.end(
+            SessionOutcome::Reset(ResetReason::Revoked),
+            denial.to_string(),
+        );
+        UpstreamError::Refused(OpenFailure {
+            failure,
+            detail: denial.to_string(),
+            context,
+        })
     }
 
     /// Buffers a short response and returns its session to the pool. Streams any other response.
@@ -361,7 +433,10 @@ impl HttpConnection {
         access: &Access,
     ) -> hyper::Result<Response<UpstreamBody>> {
         let (head, body) = result?.into_parts();
-        let is_short = body.size_hint().exact().is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
+        let is_short = body
+            .size_hint()
+            .exact()
+            .is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
         if !is_short || head.status == StatusCode::SWITCHING_PROTOCOLS {
             // The session ends when the client task does.
             let body = UpstreamBody::Streaming(body, session.client, session.stall_detector);
@@ -387,8 +462,15 @@ async fn explain_agent_error(
         // A command's output can be long, and so can the result of a batch delete.
         streaming if is_command || head.status.is_success() => return streaming,
         UpstreamBody::Streaming(body, _client, _) => {
-            let read = timeout(ERROR_BODY_TIMEOUT, Limited::new(body, MAX_HEAD_LEN).collect()).await;
-            read.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default()
+            let read = timeout(
+                ERROR_BODY_TIMEOUT,
+                Limited::new(body, MAX_HEAD_LEN).collect(),
+            )
+            .await;
+            read.ok()
+                .and_then(Result::ok)
+                .map(|body| body.to_bytes())
+                .unwrap_or_default()
         }
     };
     let Some((body, detail)) = agent_error::add_context(head, &body, context) else {
@@ -422,7 +504,10 @@ async fn observe_response<T>(
     }
 }
 
-fn classify_result(result: &hyper::Result<Response<Incoming>>, after: Duration) -> Option<balance::Response> {
+fn classify_result(
+    result: &hyper::Result<Response<Incoming>>,
+    after: Duration,
+) -> Option<balance::Response> {
     match result {
         Ok(head) => Some(classify_head(head, after)),
         Err(error) => (session_error(error)?.reason == ResetReason::TargetReset)
@@ -434,7 +519,10 @@ fn classify_head(head: &Response<Incoming>, after: Duration) -> balance::Respons
     if head.status().is_server_error() {
         balance::Response::Failed(PathFault::ServerError)
     } else {
-        balance::Response::Answered { after, is_greeting: false }
+        balance::Response::Answered {
+            after,
+            is_greeting: false,
+        }
     }
 }
 
@@ -446,11 +534,15 @@ pub(super) fn describe_error(error: &hyper::Error) -> String {
     if let Some(reset) = session_error(error) {
         return format!("{} ({})", reset.detail, reset.reason);
     }
-    let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
+    let source = error
+        .source()
+        .map(|source| format!(": {source}"))
+        .unwrap_or_default();
     format!("{error}{source}")
 }
 
-type ResponseFuture = std::pin::Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
+type ResponseFuture =
+    std::pin::Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
 
 /// A request that the HTTP client has started to write.
 struct StartedRequest {
@@ -477,8 +569,9 @@ async fn start_request(
             .initial_stream_window_size(HTTP2_WINDOW)
             .initial_connection_window_size(HTTP2_WINDOW);
         let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-        let client =
-            AbortOnDropHandle::new(tokio::spawn(async move { reader.run_until_stalled(connection).await }));
+        let client = AbortOnDropHandle::new(tokio::spawn(async move {
+            reader.run_until_stalled(connection).await
+        }));
         let response_future = sender.send_request(request);
         let response_future = Box::pin(async move {
             let result = response_future.await;
@@ -486,16 +579,27 @@ async fn start_request(
             drop(sender);
             result
         });
-        return Ok(StartedRequest { response_future, sender: None, client, stall_detector });
+        return Ok(StartedRequest {
+            response_future,
+            sender: None,
+            client,
+            stall_detector,
+        });
     }
     let mut builder = http1::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true);
     builder.max_headers(MAX_HEADERS).max_buf_size(MAX_HEAD_LEN);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    let client = tokio::spawn(async move { reader.run_until_stalled(connection.with_upgrades()).await });
+    let client =
+        tokio::spawn(async move { reader.run_until_stalled(connection.with_upgrades()).await });
     let client = AbortOnDropHandle::new(client);
     let response_future = Box::pin(sender.send_request(request));
-    Ok(StartedRequest { response_future, sender: Some(sender), client, stall_detector })
+    Ok(StartedRequest {
+        response_future,
+        sender: Some(sender),
+        client,
+        stall_detector,
+    })
 }
 
 /// Copies bytes both ways after a protocol switch, for example to WebSocket.
@@ -511,7 +615,8 @@ async fn proxy_upgraded(
     };
     let copy = async {
         let (caller, application) = tokio::try_join!(caller, application)?;
-        let copied = copy_bidirectional(&mut TokioIo::new(caller), &mut TokioIo::new(application)).await;
+        let copied =
+            copy_bidirectional(&mut TokioIo::new(caller), &mut TokioIo::new(application)).await;
         Ok::<_, hyper::Error>(copied)
     };
     let (outcome, detail) = tokio::select! {
@@ -528,20 +633,27 @@ async fn proxy_upgraded(
 impl UpstreamError {
     fn into_response(self, summary: &str, policy: &RequestPolicy) -> Response<Body> {
         let (status, context, detail) = match self {
-            Self::Refused(OpenFailure { failure, context, detail }) => {
-                (failure.http_status(), context, detail)
-            }
+            Self::Refused(OpenFailure {
+                failure,
+                context,
+                detail,
+            }) => (failure.http_status(), context, detail),
             Self::Lost { context, detail } | Self::RedirectLoop { context, detail } => {
                 (StatusCode::BAD_GATEWAY, context, detail)
             }
         };
         let cause = match policy.is_folder || policy.has_commands {
             true => format!("{summary} failed: {detail}"),
-            false => format!("{summary} to {} failed: {detail}", policy.rewriter.authority()),
+            false => format!(
+                "{summary} to {} failed: {detail}",
+                policy.rewriter.authority()
+            ),
         };
         let mut response = failure_response(status, &context, &cause);
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }
@@ -549,7 +661,12 @@ impl UpstreamError {
 
 /// Returns the method and path for the session record. The query is omitted.
 fn request_summary(method: &Method, uri: &Uri) -> String {
-    let mut summary = format!("{method} {}", uri.path().strip_prefix(s3::PATH_PREFIX).unwrap_or(uri.path()));
+    let mut summary = format!(
+        "{method} {}",
+        uri.path()
+            .strip_prefix(s3::PATH_PREFIX)
+            .unwrap_or(uri.path())
+    );
     summary.truncate(summary.floor_char_boundary(MAX_SUMMARY_LEN));
     summary
 }

@@ -32,7 +32,9 @@ const SESSION_LIFETIME_S: u64 = 3_600;
 impl HttpConnection {
     pub(super) fn cookie_scope(&self, origin: &Origin) -> CookieScope {
         let resource = || format!("{}-{}", self.resource_key.group, self.resource_key.resource);
-        if self.server_name.is_some() || self.is_preauthenticated && !origin.is_address_or_localhost() {
+        if self.server_name.is_some()
+            || self.is_preauthenticated && !origin.is_address_or_localhost()
+        {
             CookieScope::OwnHost
         } else if self.shares_host_with_customers {
             CookieScope::All(resource())
@@ -51,8 +53,18 @@ impl HttpConnection {
             return None;
         }
         let group = self.resource_key.group;
-        let label = self.services().resolver.registry.directory().group_label(group);
-        let own = domain.resource_host(group, &label, &self.resource_key.resource, ResourceType::Http);
+        let label = self
+            .services()
+            .resolver
+            .registry
+            .directory()
+            .group_label(group);
+        let own = domain.resource_host(
+            group,
+            &label,
+            &self.resource_key.resource,
+            ResourceType::Http,
+        );
         let text = "this hostname does not belong to the resource on this port";
         (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
     }
@@ -66,27 +78,48 @@ impl HttpConnection {
     ) -> Option<Response<Body>> {
         let rules = BrowserPolicy {
             ports: &self.ports,
-            is_protected: if self.is_preauthenticated { policy.is_privileged } else { policy.requires_token },
+            is_protected: if self.is_preauthenticated {
+                policy.is_privileged
+            } else {
+                policy.requires_token
+            },
             shares_host_with_customers: self.shares_host_with_customers
                 && !policy.is_folder
                 && !policy.has_commands,
         };
         // The connection is already authenticated, so a token in the request proves nothing about its sender.
-        let credential = if self.is_preauthenticated { CredentialKind::Missing } else { credential };
-        let refusal =
-            policy.rewriter.check_browser(request.method(), request.headers(), credential, rules).err()?;
+        let credential = if self.is_preauthenticated {
+            CredentialKind::Missing
+        } else {
+            credential
+        };
+        let refusal = policy
+            .rewriter
+            .check_browser(request.method(), request.headers(), credential, rules)
+            .err()?;
         Some(self.reject(refusal.status(), refusal.reason(), &refusal.to_string()))
     }
 
     /// Returns the session in the request's cookie, if the cookie is valid here.
-    pub(super) fn read_session_cookie(&self, headers: &HeaderMap, origin: &Origin) -> Option<BrowserSession> {
+    pub(super) fn read_session_cookie(
+        &self,
+        headers: &HeaderMap,
+        origin: &Origin,
+    ) -> Option<BrowserSession> {
         self.server_name.as_ref()?;
         let lines = headers.get_all(header::COOKIE).into_iter();
         let mut cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
         let value = cookies.find_map(|cookie| {
-            cookie.trim_ascii().strip_prefix(SESSION_COOKIE.as_bytes())?.strip_prefix(b"=")
+            cookie
+                .trim_ascii()
+                .strip_prefix(SESSION_COOKIE.as_bytes())?
+                .strip_prefix(b"=")
         })?;
-        self.frontend.cookie_key.open(str::from_utf8(value).ok()?, &self.cookie_audience(origin), now_s())
+        self.frontend.cookie_key.open(
+            str::from_utf8(value).ok()?,
+            &self.cookie_audience(origin),
+            now_s(),
+        )
     }
 
     /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, or `None` if
@@ -106,9 +139,17 @@ impl HttpConnection {
         if current.is_some_and(is_fresh) {
             return None;
         }
-        let session = BrowserSession { token_hash, expires_s: now_s + SESSION_LIFETIME_S };
-        let value = self.frontend.cookie_key.seal(&session, &self.cookie_audience(origin))?;
-        format!("{SESSION_COOKIE}={value}; Path=/; Secure; HttpOnly; SameSite=Lax").parse().ok()
+        let session = BrowserSession {
+            token_hash,
+            expires_s: now_s + SESSION_LIFETIME_S,
+        };
+        let value = self
+            .frontend
+            .cookie_key
+            .seal(&session, &self.cookie_audience(origin))?;
+        format!("{SESSION_COOKIE}={value}; Path=/; Secure; HttpOnly; SameSite=Lax")
+            .parse()
+            .ok()
     }
 
     /// Returns the string that a session cookie is bound to: the resource, the origin and the client's
@@ -119,7 +160,12 @@ impl HttpConnection {
         format!("{} {} {} {source}", key.group, key.resource, origin.url())
     }
 
-    pub(super) fn reject(&self, status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
+    pub(super) fn reject(
+        &self,
+        status: StatusCode,
+        reason: &'static str,
+        text: &str,
+    ) -> Response<Body> {
         count_rejected_request(reason);
         sampled!(info, remote_addr = %self.remote_addr, resource = self.resource_key.resource.as_str(), reason, "request rejected");
         let sessions = self.services().dispatcher.sessions();

@@ -27,5 +27,9 @@ pub(super) fn record_command_result(response: &mut HeaderMap, session: &str, sum
 
 /// Returns the command's name and exit status from a response's headers or trailers.
 pub(super) fn command_result(headers: &HeaderMap) -> Option<&str> {
-    headers.get(COMMAND_RESULT_HEADER)?.to_str().ok().filter(|result| result.len() <= MAX_RESULT_LEN)
+    headers
+        .get(COMMAND_RESULT_HEADER)?
+        .to_str()
+        .ok()
+        .filter(|result| result.len() <= MAX_RESULT_LEN)
 }

@@ -32,7 +32,9 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stream that can be closed without losing the last bytes written.
-pub(super) trait GracefulClose: AsyncRead + AsyncWrite + Unpin + Send + Sized + 'static {
+pub(super) trait GracefulClose:
+    AsyncRead + AsyncWrite + Unpin + Send + Sized + 'static
+{
     /// Returns whether the caller has closed its side.
     fn is_peer_closed(&self) -> bool;
 
@@ -92,8 +94,15 @@ impl<S: GracefulClose> DownstreamStream<S> {
     pub(super) fn new(stream: S, prefix: Bytes) -> Self {
         let stream = Mutex::new(Some(stream));
         let is_done = AtomicBool::new(false);
-        let shared = DownstreamState { stream, is_done, blocked_since: Mutex::default() };
-        Self { prefix, shared: Arc::new(shared) }
+        let shared = DownstreamState {
+            stream,
+            is_done,
+            blocked_since: Mutex::default(),
+        };
+        Self {
+            prefix,
+            shared: Arc::new(shared),
+        }
     }
 
     pub(super) fn monitor(&self) -> DownstreamMonitor<S> {
@@ -117,8 +126,11 @@ impl<S: GracefulClose> DownstreamStream<S> {
     ) -> Poll<io::Result<T>> {
         let written = self.with_stream(operation);
         let mut blocked_since = self.shared.blocked_since.lock();
-        *blocked_since =
-            if written.is_pending() { blocked_since.or_else(|| Some(Instant::now())) } else { None };
+        *blocked_since = if written.is_pending() {
+            blocked_since.or_else(|| Some(Instant::now()))
+        } else {
+            None
+        };
         written
     }
 }
@@ -129,8 +141,16 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
         loop {
             sleep(CHECK_INTERVAL).await;
             let blocked_since = *self.0.blocked_since.lock();
-            let is_stalled = blocked_since.is_some_and(|since| since.elapsed() > WRITE_STALL_TIMEOUT);
-            if is_stalled || self.0.stream.lock().as_ref().is_some_and(GracefulClose::is_peer_closed) {
+            let is_stalled =
+                blocked_since.is_some_and(|since| since.elapsed() > WRITE_STALL_TIMEOUT);
+            if is_stalled
+                || self
+                    .0
+                    .stream
+                    .lock()
+                    .as_ref()
+                    .is_some_and(GracefulClose::is_peer_closed)
+            {
                 return;
             }
         }
@@ -155,9 +175,11 @@ impl<S: GracefulClose> Drop for DownstreamStream<S> {
     /// that the caller cannot mistake a truncated response for a complete one.
     fn drop(&mut self) {
         let stream = self.shared.stream.lock().take();
-        if let (Some(stream), true, Ok(runtime)) =
-            (stream, self.shared.is_done.load(Relaxed), Handle::try_current())
-        {
+        if let (Some(stream), true, Ok(runtime)) = (
+            stream,
+            self.shared.is_done.load(Relaxed),
+            Handle::try_current(),
+        ) {
             runtime.spawn(stream.close_gracefully());
         }
     }
@@ -180,7 +202,11 @@ impl<S: GracefulClose> AsyncRead for DownstreamStream<S> {
 }
 
 impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.write_tracking_stalls(|stream| stream.poll_write(cx, bytes))
     }
 
@@ -193,7 +219,11 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.shared.stream.lock().as_ref().is_some_and(AsyncWrite::is_write_vectored)
+        self.shared
+            .stream
+            .lock()
+            .as_ref()
+            .is_some_and(AsyncWrite::is_write_vectored)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

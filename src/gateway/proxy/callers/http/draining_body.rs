@@ -33,7 +33,10 @@ pub(super) struct DrainingBody {
 impl DrainingBody {
     pub(super) fn wrap(request: Request<Incoming>) -> Request<Self> {
         let (head, body) = request.into_parts();
-        let body = Self { body: Some(body), is_waiting: expects_continue(&head) };
+        let body = Self {
+            body: Some(body),
+            is_waiting: expects_continue(&head),
+        };
         Request::from_parts(head, body)
     }
 }
@@ -47,7 +50,9 @@ impl Body for DrainingBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         self.is_waiting = false;
-        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+        self.body
+            .as_mut()
+            .map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -61,11 +66,19 @@ impl Body for DrainingBody {
 
 impl Drop for DrainingBody {
     fn drop(&mut self) {
-        let rest = self.body.take().filter(|body| !body.is_end_stream() && !self.is_waiting);
+        let rest = self
+            .body
+            .take()
+            .filter(|body| !body.is_end_stream() && !self.is_waiting);
         if let (Some(rest), Ok(runtime)) = (rest, Handle::try_current()) {
             runtime.spawn(async move {
                 let mut rest = Limited::new(rest, MAX_DRAIN_LEN);
-                drop(timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} }).await);
+                drop(
+                    timeout(DRAIN_TIMEOUT, async {
+                        while let Some(Ok(_)) = rest.frame().await {}
+                    })
+                    .await,
+                );
             });
         }
     }

@@ -70,7 +70,11 @@ impl HttpSessionPool {
     /// Returns whether the pool may have a session for the caller.
     pub(super) fn has_sessions(&self, access: &Access) -> bool {
         let key = access.into();
-        self.0.lock().idle.get(&key).is_some_and(|idle| !idle.is_empty())
+        self.0
+            .lock()
+            .idle
+            .get(&key)
+            .is_some_and(|idle| !idle.is_empty())
     }
 
     pub(super) fn take(&self, access: &Access, route: SessionRoute) -> Option<PooledSession> {

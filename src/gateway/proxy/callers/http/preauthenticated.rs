@@ -35,11 +35,17 @@ impl HttpFrontend {
         upgrading: PendingUpgrade,
         access: Access,
     ) {
-        let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else { return };
+        let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else {
+            return;
+        };
         let mut stream = upgraded.stream;
-        let Some(first_bytes) = read_first_bytes(&mut stream, upgraded.read_buf).await else { return };
+        let Some(first_bytes) = read_first_bytes(&mut stream, upgraded.read_buf).await else {
+            return;
+        };
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
-            return self.serve_preauthenticated(stream, first_bytes, access, None).await;
+            return self
+                .serve_preauthenticated(stream, first_bytes, access, None)
+                .await;
         }
         if let Some(upstream) = self.open_passthrough(&access).await {
             upstream.splice(ProxyStream::new(stream), first_bytes).await;
@@ -60,9 +66,13 @@ impl HttpFrontend {
             // The latest time leaves room for a request that is on its way.
             _ = handle.requested(1.0) => None,
         };
-        let Some(first_bytes) = first_bytes else { return };
+        let Some(first_bytes) = first_bytes else {
+            return;
+        };
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
-            return self.serve_preauthenticated(session, first_bytes, access, Some(handle)).await;
+            return self
+                .serve_preauthenticated(session, first_bytes, access, Some(handle))
+                .await;
         }
         if let Some(mut upstream) = self.open_passthrough(&access).await {
             // If this fails, so does the relay that follows.
@@ -86,7 +96,11 @@ impl HttpFrontend {
     }
 
     async fn open_passthrough(&self, access: &Access) -> Option<CallerSession> {
-        let upstream = self.services.dispatcher.open_session(access.clone(), SessionPurpose::Plain).await;
+        let upstream = self
+            .services
+            .dispatcher
+            .open_session(access.clone(), SessionPurpose::Plain)
+            .await;
         if let Err(error) = &upstream {
             debug!(remote_addr = %access.request.from, detail = error.detail, "failed to open session for caller");
         }

@@ -107,18 +107,32 @@ impl StreamedBody {
         busy: Arc<()>,
         access: Access,
     ) -> Self {
-        let session = Arc::new(Mutex::new(StreamedSession { open: Some((session, summary)), denial: None }));
+        let session = Arc::new(Mutex::new(StreamedSession {
+            open: Some((session, summary)),
+            denial: None,
+        }));
         let watched = session.clone();
         let reader = client.abort_handle();
         let watcher = tokio::spawn(async move {
             let denial = access.revoked().await;
             let mut session = watched.lock();
             session.denial = Some(denial);
-            session.end(SessionOutcome::Reset(ResetReason::Revoked), &denial.to_string());
+            session.end(
+                SessionOutcome::Reset(ResetReason::Revoked),
+                &denial.to_string(),
+            );
             reader.abort();
         });
         let watcher = Some(AbortOnDropHandle::new(watcher));
-        Self { body, session, client: Some(client), stall_detector, _busy: busy, watcher, is_command: false }
+        Self {
+            body,
+            session,
+            client: Some(client),
+            stall_detector,
+            _busy: busy,
+            watcher,
+            is_command: false,
+        }
     }
 
     fn end_session(&self, outcome: SessionOutcome, detail: &str) {
@@ -129,7 +143,14 @@ impl StreamedBody {
 impl StreamedSession {
     fn end(&mut self, outcome: SessionOutcome, detail: &str) {
         if let Some((session, summary)) = self.open.take() {
-            session.end(outcome, if detail.is_empty() { summary } else { format!("{summary}: {detail}") });
+            session.end(
+                outcome,
+                if detail.is_empty() {
+                    summary
+                } else {
+                    format!("{summary}: {detail}")
+                },
+            );
         }
     }
 }
@@ -142,7 +163,8 @@ impl Body for StreamedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        self.watcher.take_if(|watcher| Pin::new(watcher).poll(cx).is_ready());
+        self.watcher
+            .take_if(|watcher| Pin::new(watcher).poll(cx).is_ready());
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         // Check this second, so that an aborted body never passes for a complete one.
         if let Some(denial) = self.session.lock().denial {
@@ -151,13 +173,18 @@ impl Body for StreamedBody {
         self.stall_detector.record_poll(polled.is_ready());
         match ready!(polled) {
             Some(Ok(frame)) if self.is_command && frame.is_trailers() => {
-                let result = frame.trailers_ref().and_then(command_outcome::command_result);
+                let result = frame
+                    .trailers_ref()
+                    .and_then(command_outcome::command_result);
                 self.end_session(SessionOutcome::Closed, result.unwrap_or_default());
                 Poll::Ready(None)
             }
             Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
             Some(Err(error)) => {
-                self.end_session(SessionOutcome::Reset(ResetReason::TargetReset), &describe_error(&error));
+                self.end_session(
+                    SessionOutcome::Reset(ResetReason::TargetReset),
+                    &describe_error(&error),
+                );
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
@@ -206,11 +233,24 @@ mod tests {
         let waiting = StallDetector::default();
         waiting.record_poll(true);
         waiting.record_poll(false);
-        assert!(timeout(hour, waiting.run_until_stalled(std::future::pending::<()>())).await.is_err());
+        assert!(
+            timeout(
+                hour,
+                waiting.run_until_stalled(std::future::pending::<()>())
+            )
+            .await
+            .is_err()
+        );
         let stall_detector = StallDetector::default();
         let start = Instant::now();
         stall_detector.record_poll(true);
-        stall_detector.run_until_stalled(std::future::pending::<()>()).await;
-        assert!(start.elapsed() <= 4 * STALL_CHECK_INTERVAL, "{:?}", start.elapsed());
+        stall_detector
+            .run_until_stalled(std::future::pending::<()>())
+            .await;
+        assert!(
+            start.elapsed() <= 4 * STALL_CHECK_INTERVAL,
+            "{:?}",
+            start.elapsed()
+        );
     }
 }

@@ -18,11 +18,19 @@ impl PresentedToken {
     /// Removes all tokens from the headers, so that the application never sees one, and returns the first.
     pub(super) fn extract(headers: &mut HeaderMap) -> Option<Self> {
         let mut found = None;
-        for name in [TOKEN_HEADER, header::PROXY_AUTHORIZATION, header::AUTHORIZATION] {
+        for name in [
+            TOKEN_HEADER,
+            header::PROXY_AUTHORIZATION,
+            header::AUTHORIZATION,
+        ] {
             let values: Vec<HeaderValue> = headers.get_all(&name).iter().cloned().collect();
             headers.remove(&name);
             for value in values {
-                let raw_value = value.to_str().ok().filter(|_| name == TOKEN_HEADER).map(str::to_owned);
+                let raw_value = value
+                    .to_str()
+                    .ok()
+                    .filter(|_| name == TOKEN_HEADER)
+                    .map(str::to_owned);
                 let token = parse_token(&value)
                     .or(raw_value)
                     .filter(|token| token.starts_with(bearer_secret::PREFIX));
@@ -31,7 +39,10 @@ impl PresentedToken {
                         let scheme = value.as_bytes().get(..5).unwrap_or_default();
                         let is_basic_auth =
                             name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"basic");
-                        found = found.or(Some(Self { token, is_basic_auth }));
+                        found = found.or(Some(Self {
+                            token,
+                            is_basic_auth,
+                        }));
                     }
                     None if name == TOKEN_HEADER => {}
                     // This value is the application's own credential.
@@ -53,8 +64,14 @@ mod tests {
             headers.append(*name, value.parse().unwrap());
         }
         let presented = PresentedToken::extract(&mut headers);
-        let remaining = headers.keys().map(|name| name.as_str().to_owned()).collect();
-        (presented.map(|presented| (presented.token, presented.is_basic_auth)), remaining)
+        let remaining = headers
+            .keys()
+            .map(|name| name.as_str().to_owned())
+            .collect();
+        (
+            presented.map(|presented| (presented.token, presented.is_basic_auth)),
+            remaining,
+        )
     }
 
     #[test]
@@ -64,19 +81,28 @@ mod tests {
             (vec![("authorization", "Bearer wrn_a")], false, vec![]),
             (vec![("authorization", basic)], true, vec![]),
             (
-                vec![("proxy-authorization", basic), ("authorization", "Bearer jwt")],
+                vec![
+                    ("proxy-authorization", basic),
+                    ("authorization", "Bearer jwt"),
+                ],
                 false,
                 vec!["authorization"],
             ),
             (
-                vec![("warren-token", "wrn_a"), ("authorization", "Basic b3duOm93bg==")],
+                vec![
+                    ("warren-token", "wrn_a"),
+                    ("authorization", "Basic b3duOm93bg=="),
+                ],
                 false,
                 vec!["authorization"],
             ),
         ] {
             assert_eq!(
                 extract_from(&sent),
-                (Some(("wrn_a".to_owned(), is_basic)), remaining.into_iter().map(str::to_owned).collect())
+                (
+                    Some(("wrn_a".to_owned(), is_basic)),
+                    remaining.into_iter().map(str::to_owned).collect()
+                )
             );
         }
         let several = [
@@ -86,7 +112,10 @@ mod tests {
         ];
         assert_eq!(
             extract_from(&several),
-            (Some(("wrn_a".to_owned(), false)), vec!["authorization".to_owned()])
+            (
+                Some(("wrn_a".to_owned(), false)),
+                vec!["authorization".to_owned()]
+            )
         );
         assert_eq!(
             extract_from(&[("authorization", "Bearer jwt")]),

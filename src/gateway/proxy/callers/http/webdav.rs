@@ -6,9 +6,13 @@ use warren_protocols::http::Origin;
 /// Returns whether `Destination` names a server other than `host`, the request's own authority (RFC 4918,
 /// section 9.9.4). The scheme is not compared, because a proxy may have terminated TLS.
 pub(super) fn has_foreign_destination(headers: &HeaderMap, host: &str) -> bool {
-    let Some(url) = headers.get("destination") else { return false };
+    let Some(url) = headers.get("destination") else {
+        return false;
+    };
     let url = String::from_utf8_lossy(url.as_bytes());
-    let Some((scheme, rest)) = url.split_once("://").filter(|_| !url.starts_with('/')) else { return false };
+    let Some((scheme, rest)) = url.split_once("://").filter(|_| !url.starts_with('/')) else {
+        return false;
+    };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let authority = authority.rsplit('@').next().unwrap_or_default();
     let is_tls = scheme.eq_ignore_ascii_case("https");

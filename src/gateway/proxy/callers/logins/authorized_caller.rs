@@ -50,13 +50,16 @@ impl AuthorizedCaller for LoginCaller {
 
     fn has_fallback_targets(&self) -> bool {
         let dispatcher = &self.server.services.dispatcher;
-        dispatcher.with_resource(&self.access.request.key, |resource| !resource.fallback_targets.is_empty())
-            == Some(true)
+        dispatcher.with_resource(&self.access.request.key, |resource| {
+            !resource.fallback_targets.is_empty()
+        }) == Some(true)
     }
 
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
         let dispatcher = self.server.services.dispatcher.clone();
-        let opened = dispatcher.open_session(self.access.clone(), SessionPurpose::Login(preface)).await;
+        let opened = dispatcher
+            .open_session(self.access.clone(), SessionPurpose::Login(preface))
+            .await;
         let session = opened.map_err(rejection_for_open_failure)?;
         Ok(Box::new(LoginSession {
             session,
@@ -67,7 +70,9 @@ impl AuthorizedCaller for LoginCaller {
     }
 
     fn update_cached_greeting(&self, greeting: Bytes) {
-        self.server.greetings.update(&self.access.request.key, greeting);
+        self.server
+            .greetings
+            .update(&self.access.request.key, greeting);
     }
 }
 
@@ -75,8 +80,13 @@ impl LoginSession {
     fn register_key(&mut self, key: Bytes, connection_id: u32) {
         let resource_key = self.session.access().request.key.clone();
         let caller = self.session.access().caller_name();
-        let target = CancelTarget { resource_key, caller, connection_id };
-        self.dispatcher.register_cancel_key(&mut self.session, key, target);
+        let target = CancelTarget {
+            resource_key,
+            caller,
+            connection_id,
+        };
+        self.dispatcher
+            .register_cancel_key(&mut self.session, key, target);
     }
 }
 
@@ -89,7 +99,12 @@ impl AgentSession for LoginSession {
         self.register_key(scoped_cancel_key(self.protocol, key), 0);
     }
 
-    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32, server: u64) -> AliasResolver {
+    fn register_connection_id_alias(
+        &mut self,
+        alias: u32,
+        connection_id: u32,
+        server: u64,
+    ) -> AliasResolver {
         let resource_key = self.session.access().request.key.clone();
         let caller = self.session.access().caller_name();
         // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated clients.
@@ -104,13 +119,19 @@ impl AgentSession for LoginSession {
         Box::new(move |alias| {
             let dispatcher = dispatcher.clone();
             let key = key_of(alias);
-            async move { dispatcher.find_cancel_target(&key).await.map(|target| target.connection_id) }
-                .boxed()
+            async move {
+                dispatcher
+                    .find_cancel_target(&key)
+                    .await
+                    .map(|target| target.connection_id)
+            }
+            .boxed()
         })
     }
 
     fn track_activity(&mut self, tracker: Box<dyn ActivityTracker>) {
-        self.dispatcher.track_activity(&mut self.session, tracker, self.downstream.take());
+        self.dispatcher
+            .track_activity(&mut self.session, tracker, self.downstream.take());
     }
 
     fn fail_login(&mut self, error: &io::Error) -> Rejection {
@@ -152,5 +173,9 @@ fn rejection_for_open_failure(error: OpenFailure) -> Rejection {
         | SessionFailure::Rejected(_) => RejectionKind::Forbidden,
         _ => RejectionKind::Unavailable,
     };
-    Rejection { kind, message: error.detail, context: Some(*error.context) }
+    Rejection {
+        kind,
+        message: error.detail,
+        context: Some(*error.context),
+    }
 }

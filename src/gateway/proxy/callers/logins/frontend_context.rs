@@ -19,7 +19,9 @@ use warren_core::{
 };
 use warren_net::tls::TlsStream;
 use warren_protocols::{
-    frontend::{AuthorizedCaller, ClientCredential, FrontendContext, HandshakeFailure, ResourceHint},
+    frontend::{
+        AuthorizedCaller, ClientCredential, FrontendContext, HandshakeFailure, ResourceHint,
+    },
     rejection::Rejection,
 };
 
@@ -49,11 +51,23 @@ impl ConnectionContext {
         server: Arc<LoginServer>,
         protocol: LoginProtocol,
         remote_addr: SocketAddr,
-        LoginRoute { resource, server_name, lease }: LoginRoute,
+        LoginRoute {
+            resource,
+            server_name,
+            lease,
+        }: LoginRoute,
     ) -> Self {
         let server_name = server_name.map_or_else(OnceLock::new, OnceLock::from);
         let authenticated = CancellationToken::new();
-        Self { server, protocol, remote_addr, resource, server_name, lease, authenticated }
+        Self {
+            server,
+            protocol,
+            remote_addr,
+            resource,
+            server_name,
+            lease,
+            authenticated,
+        }
     }
 
     /// Resolves when the client has been authenticated and authorized.
@@ -63,15 +77,29 @@ impl ConnectionContext {
 
     /// Returns the resource that the port or SNI selects.
     fn addressed_resource(&self) -> Option<ResourceKey> {
-        self.resource.clone().or_else(|| self.server.services.resolver.resolve_host(self.server_name.get()?))
+        self.resource.clone().or_else(|| {
+            self.server
+                .services
+                .resolver
+                .resolve_host(self.server_name.get()?)
+        })
     }
 
     /// Returns the resources that the client has named inside TLS, where nobody on the path can change them.
     fn named_resources(&self, hint: ResourceHint<'_>) -> Vec<ResourceKey> {
         let resolver = &self.server.services.resolver;
-        let by_user = resource_in_user(hint.user).map(|(group, resource)| ResourceKey { group, resource });
-        let hosts = self.server_name.get().map(String::as_str).into_iter().chain([hint.host]);
-        by_user.into_iter().chain(hosts.filter_map(|host| resolver.resolve_host(host))).collect()
+        let by_user =
+            resource_in_user(hint.user).map(|(group, resource)| ResourceKey { group, resource });
+        let hosts = self
+            .server_name
+            .get()
+            .map(String::as_str)
+            .into_iter()
+            .chain([hint.host]);
+        by_user
+            .into_iter()
+            .chain(hosts.filter_map(|host| resolver.resolve_host(host)))
+            .collect()
     }
 
     /// Selects the resource for a login and checks that the caller may use it. That is the port's resource, or one of
@@ -87,7 +115,11 @@ impl ConnectionContext {
             return Err(CallerError::ApiTokenAsPassword);
         }
         // A dedicated port accepts only its own token.
-        if self.lease.as_ref().is_some_and(|lease| lease.token_hash() != principal.token_hash) {
+        if self
+            .lease
+            .as_ref()
+            .is_some_and(|lease| lease.token_hash() != principal.token_hash)
+        {
             return Err(CallerError::UnknownToken);
         }
         let services = &self.server.services;
@@ -102,20 +134,31 @@ impl ConnectionContext {
                 return Err(resolver.not_allowed_error(&principal, resource_key));
             }
             (resource_key.clone(), false)
-        } else if let Some(host) = self.server_name.get().filter(|host| resolver.is_in_domain(host)) {
+        } else if let Some(host) = self
+            .server_name
+            .get()
+            .filter(|host| resolver.is_in_domain(host))
+        {
             return Err(CallerError::UnknownHost { host: host.clone() });
         } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
             (resource_key, true)
         } else {
-            (resolver.find_sole_allowed_resource(&principal, protocol, database)?, false)
+            (
+                resolver.find_sole_allowed_resource(&principal, protocol, database)?,
+                false,
+            )
         };
         // One customer could pass the connection on to another's endpoint.
         if named.is_empty() && !is_routed_by_database && resolver.spans_customers(&principal) {
-            let user = self.protocol.user_for(resource_key.group, &resource_key.resource);
+            let user = self
+                .protocol
+                .user_for(resource_key.group, &resource_key.resource);
             return Err(CallerError::ResourceNotNamed { user });
         }
         if services.dispatcher.protocol(&resource_key) != Some(protocol) {
-            return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
+            return Err(CallerError::LoginUnsupported {
+                resource: resolver.full_name(&resource_key),
+            });
         }
         let name = principal.name.clone();
         let credential = match &self.lease {
@@ -123,8 +166,12 @@ impl ConnectionContext {
             None => services.authenticator.revocations.track(principal),
         };
         let entry = EntryPoint::Authenticated;
-        let request =
-            AccessRequest { key: resource_key, from: self.remote_addr, entry, protocol: Some(protocol) };
+        let request = AccessRequest {
+            key: resource_key,
+            from: self.remote_addr,
+            entry,
+            protocol: Some(protocol),
+        };
         let access = services.dispatcher.access(request, Some(credential));
         Ok(LoginCaller {
             server: self.server.clone(),
@@ -141,7 +188,8 @@ impl ConnectionContext {
 impl FrontendContext for ConnectionContext {
     async fn accept_tls(&self, socket: TcpStream) -> io::Result<TlsStream> {
         let select_config = |hello: &ClientHello<'_>| {
-            self.server_name.get_or_init(|| hello.server_name().unwrap_or_default().to_ascii_lowercase());
+            self.server_name
+                .get_or_init(|| hello.server_name().unwrap_or_default().to_ascii_lowercase());
             self.server.tls_config(self.protocol)
         };
         TlsStream::accept_with_selector(select_config, socket).await
@@ -160,9 +208,14 @@ impl FrontendContext for ConnectionContext {
         let named = self.named_resources(hint);
         let principal = match credential {
             ClientCredential::Missing => Err(CallerError::MissingToken),
-            ClientCredential::Token(token) => services.authenticator.authenticate_token(token).await,
+            ClientCredential::Token(token) => {
+                services.authenticator.authenticate_token(token).await
+            }
             ClientCredential::Proof { caller, proof } => {
-                services.authenticator.authenticate_proof(caller, proof).await
+                services
+                    .authenticator
+                    .authenticate_proof(caller, proof)
+                    .await
             }
         };
         match principal.and_then(|principal| self.authorize(principal, &named, hint.database)) {
@@ -176,10 +229,15 @@ impl FrontendContext for ConnectionContext {
                     .iter()
                     .chain(&named)
                     .find(|key| services.dispatcher.protocol(key).is_some());
-                let resource_key = addressed
-                    .cloned()
-                    .or_else(|| services.resolver.resolve_for_rejection_record(hint.database));
-                let context = services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
+                let resource_key = addressed.cloned().or_else(|| {
+                    services
+                        .resolver
+                        .resolve_for_rejection_record(hint.database)
+                });
+                let context =
+                    services
+                        .rejections
+                        .report(&error, self.remote_addr, resource_key.as_ref());
                 Err(error.to_rejection(context))
             }
         }
@@ -194,7 +252,10 @@ impl FrontendContext for ConnectionContext {
     }
 
     async fn cached_greeting(&self) -> Option<Bytes> {
-        self.server.greetings.get(self.resource.as_ref()?, self.remote_addr).await
+        self.server
+            .greetings
+            .get(self.resource.as_ref()?, self.remote_addr)
+            .await
     }
 
     async fn forward_cancel(&self, key: &[u8], preface: Bytes) {
@@ -203,25 +264,34 @@ impl FrontendContext for ConnectionContext {
         let key = scoped_cancel_key(self.protocol, key);
         let addressed = self.addressed_resource();
         let target = dispatcher.find_cancel_target(&key).await;
-        let Some(target) =
-            target.filter(|target| addressed.is_none_or(|resource_key| resource_key == target.resource_key))
-        else {
+        let Some(target) = target.filter(|target| {
+            addressed.is_none_or(|resource_key| resource_key == target.resource_key)
+        }) else {
             count_rejected_request("cancel_key_unknown");
             debug!(%remote_addr, "ignored a query cancellation request with an unknown key");
             return;
         };
         // Clients send the key without TLS, so it can be replayed.
-        let is_admitted =
-            self.server.cancel_limiter.lock().admit(client_source_address(remote_addr.ip()), Instant::now());
+        let is_admitted = self
+            .server
+            .cancel_limiter
+            .lock()
+            .admit(client_source_address(remote_addr.ip()), Instant::now());
         if !is_admitted {
             count_rejected_request("cancel_rate_limited");
             return;
         }
         let resource = target.resource_key.resource.clone();
-        let credential = Credential::new(Principal::for_resource(target.caller, &target.resource_key));
-        let access =
-            dispatcher.access(AccessRequest::internal(target.resource_key, remote_addr), Some(credential));
-        match dispatcher.open_session(access, SessionPurpose::Cancel(preface)).await {
+        let credential =
+            Credential::new(Principal::for_resource(target.caller, &target.resource_key));
+        let access = dispatcher.access(
+            AccessRequest::internal(target.resource_key, remote_addr),
+            Some(credential),
+        );
+        match dispatcher
+            .open_session(access, SessionPurpose::Cancel(preface))
+            .await
+        {
             Ok(session) => session.finish(),
             Err(error) => {
                 debug!(%remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");

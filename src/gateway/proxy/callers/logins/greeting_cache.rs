@@ -127,9 +127,16 @@ impl GreetingTable {
         now: Instant,
     ) -> (watch::Sender<GreetingState>, bool) {
         let mut entries = self.0.lock();
-        if let Some(entry) = entries.get_mut(key).filter(|entry| entry.revision == revision) {
+        if let Some(entry) = entries
+            .get_mut(key)
+            .filter(|entry| entry.revision == revision)
+        {
             let has_failed = matches!(*entry.state.borrow(), GreetingState::Unavailable);
-            let interval = if has_failed { RETRY_INTERVAL } else { REFRESH_INTERVAL };
+            let interval = if has_failed {
+                RETRY_INTERVAL
+            } else {
+                REFRESH_INTERVAL
+            };
             let is_due = now.duration_since(entry.requested_at) >= interval;
             if is_due {
                 entry.requested_at = now;
@@ -141,15 +148,29 @@ impl GreetingTable {
         }
         entries.retain(|_, entry| now.duration_since(entry.requested_at) < RETENTION);
         let state = watch::Sender::new(GreetingState::Fetching);
-        entries.insert(key.clone(), GreetingEntry { revision, requested_at: now, state: state.clone() });
+        entries.insert(
+            key.clone(),
+            GreetingEntry {
+                revision,
+                requested_at: now,
+                state: state.clone(),
+            },
+        );
         (state, true)
     }
 }
 
-async fn fetch_greeting(dispatcher: &Dispatcher, key: ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
+async fn fetch_greeting(
+    dispatcher: &Dispatcher,
+    key: ResourceKey,
+    remote_addr: SocketAddr,
+) -> Option<Bytes> {
     let resource = key.resource.clone();
     let access = dispatcher.access(AccessRequest::internal(key, remote_addr), None);
-    let mut session = match dispatcher.open_session(access, SessionPurpose::CachedGreeting).await {
+    let mut session = match dispatcher
+        .open_session(access, SessionPurpose::CachedGreeting)
+        .await
+    {
         Ok(session) => session,
         Err(error) => {
             debug!(%resource, detail = error.detail, "failed to fetch the server's greeting from an agent");
@@ -173,20 +194,38 @@ mod tests {
     fn greeting_is_fetched_once_per_interval_for_any_number_of_clients() {
         let table = GreetingTable::default();
         let start = Instant::now();
-        let resource_key = ResourceKey { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
+        let resource_key = ResourceKey {
+            group: GroupId::from_random(1),
+            resource: "shop".parse().unwrap(),
+        };
         let fetches = |revision, after| {
-            (0..100).filter(|_| table.lookup(&resource_key, revision, start + after).1).count()
+            (0..100)
+                .filter(|_| table.lookup(&resource_key, revision, start + after).1)
+                .count()
         };
         assert_eq!(fetches(1, Duration::ZERO), 1);
-        assert_eq!(fetches(1, RETRY_INTERVAL), 0, "the first request is still running");
-        table.lookup(&resource_key, 1, start).0.send_replace(GreetingState::Unavailable);
+        assert_eq!(
+            fetches(1, RETRY_INTERVAL),
+            0,
+            "the first request is still running"
+        );
+        table
+            .lookup(&resource_key, 1, start)
+            .0
+            .send_replace(GreetingState::Unavailable);
         assert_eq!(fetches(1, Duration::ZERO), 0);
         assert_eq!(fetches(1, RETRY_INTERVAL), 1);
         table.update(&resource_key, Bytes::from_static(b"greeting"));
         assert_eq!(fetches(1, REFRESH_INTERVAL), 0);
         assert_eq!(fetches(1, REFRESH_INTERVAL * 2), 1);
         let state = |revision| table.lookup(&resource_key, revision, start).0;
-        assert!(matches!(*state(1).borrow(), GreetingState::Cached(_)), "kept during a refresh");
-        assert!(matches!(*state(2).borrow(), GreetingState::Fetching), "the target might have changed");
+        assert!(
+            matches!(*state(1).borrow(), GreetingState::Cached(_)),
+            "kept during a refresh"
+        );
+        assert!(
+            matches!(*state(2).borrow(), GreetingState::Fetching),
+            "the target might have changed"
+        );
     }
 }

@@ -11,7 +11,9 @@ use warren_store::{
 };
 
 use crate::{
-    ingress::{Ingress, IngressError, IngressInner, Reservation, bind, port_allocator::LeaseRequest},
+    ingress::{
+        Ingress, IngressError, IngressInner, Reservation, bind, port_allocator::LeaseRequest,
+    },
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
     sessions::ResourceKey,
 };
@@ -29,7 +31,10 @@ pub enum LeaseError {
          delete unused callers, try again later, or expand `ingress.dedicated_ports` in the gateway's config file",
         format_duration(*quarantine)
     )]
-    Exhausted { range: PortRange, quarantine: Duration },
+    Exhausted {
+        range: PortRange,
+        quarantine: Duration,
+    },
     #[error(
         "this customer's share of the dedicated port range is exhausted: it holds {held} ports, including \
          recently released ones; delete unused callers, try again later, or expand `ingress.dedicated_ports` \
@@ -64,11 +69,24 @@ impl Ingress {
         let mut missing: BTreeSet<_> = caller
             .allow
             .iter()
-            .filter_map(|grant| Some(ResourceKey { group: grant.group, resource: grant.resource.clone()? }))
+            .filter_map(|grant| {
+                Some(ResourceKey {
+                    group: grant.group,
+                    resource: grant.resource.clone()?,
+                })
+            })
             .collect();
         if previous.is_some_and(|previous| previous.token_hash == caller.token_hash) {
-            for (_, held) in inner.store.dedicated_ports().list_held(Some(caller.id)).await? {
-                missing.remove(&ResourceKey { group: held.group, resource: held.resource });
+            for (_, held) in inner
+                .store
+                .dedicated_ports()
+                .list_held(Some(caller.id))
+                .await?
+            {
+                missing.remove(&ResourceKey {
+                    group: held.group,
+                    resource: held.resource,
+                });
             }
         }
         let records = inner.claim_ports(previous, caller, &missing).await.inspect_err(|error| {
@@ -78,7 +96,9 @@ impl Ingress {
             }
         })?;
         inner.dispatcher.peers().sync_ports_at_peers().await;
-        let held = records.into_iter().filter(|record| matches!(record.holder, PortHolder::Caller(_)));
+        let held = records
+            .into_iter()
+            .filter(|record| matches!(record.holder, PortHolder::Caller(_)));
         Ok(held.map(|record| record.port).collect())
     }
 
@@ -89,7 +109,12 @@ impl Ingress {
     ///
     /// Fails if the caller does not exist or the store cannot be written.
     pub async fn release_ports(&self, caller: CallerId) -> Result<(), StoreError> {
-        let released = self.inner.store.dedicated_ports().delete_caller(caller).await?;
+        let released = self
+            .inner
+            .store
+            .dedicated_ports()
+            .delete_caller(caller)
+            .await?;
         let mut state = self.inner.dedicated.state.lock();
         released.iter().for_each(|record| state.apply(record));
         Ok(())
@@ -110,15 +135,24 @@ impl IngressInner {
             if attempt > 0 {
                 sync.wait_until_fresh(Duration::ZERO).await;
             }
-            let reserved = resources.iter().map(|key| self.reserve_dedicated_port(key, &mut skipped));
+            let reserved = resources
+                .iter()
+                .map(|key| self.reserve_dedicated_port(key, &mut skipped));
             let (ports, reservations): (Vec<_>, Vec<_>) = match reserved.collect::<Result<_, _>>() {
                 // The copy of the table may lack the latest releases.
-                Err(LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }) if attempt == 0 => {
+                Err(LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. })
+                    if attempt == 0 =>
+                {
                     continue;
                 }
                 reserved => reserved?,
             };
-            match self.store.dedicated_ports().save_caller(previous, caller, &ports, quarantine_s).await? {
+            match self
+                .store
+                .dedicated_ports()
+                .save_caller(previous, caller, &ports, quarantine_s)
+                .await?
+            {
                 PortSaveOutcome::Saved(records) => {
                     self.open_claimed_ports(reservations, &records, caller);
                     return Ok(records);
@@ -141,7 +175,12 @@ impl IngressInner {
     ) -> Result<(DedicatedPort, Reservation), LeaseError> {
         let ResourceKey { group, resource } = key.clone();
         let tenant = self.registry.directory().tenant(group);
-        let owner = PortOwner { tenant, group, resource: resource.clone(), resource_type: ResourceType::Tcp };
+        let owner = PortOwner {
+            tenant,
+            group,
+            resource: resource.clone(),
+            resource_type: ResourceType::Tcp,
+        };
         let has_quota = self.registry.directory().has_multiple_customers();
         // The lock is held until the port is reserved, so that no other request chooses it.
         let state = self.dedicated.state.lock();
@@ -152,14 +191,25 @@ impl IngressInner {
             .map(SocketAddr::port)
             .filter(|port| state.range.contains(*port))
             .collect();
-        let request = LeaseRequest { owner, has_quota, reserved, random: rand::random() };
+        let request = LeaseRequest {
+            owner,
+            has_quota,
+            reserved,
+            random: rand::random(),
+        };
         loop {
-            let port = state.allocator.choose_dedicated(&request, self.host, skipped)?;
+            let port = state
+                .allocator
+                .choose_dedicated(&request, self.host, skipped)?;
             let address = SocketAddr::new(self.host, port);
             match bind::bind_resource_port(address, self.dead_peer_timeout) {
                 Ok(socket) => {
                     return Ok((
-                        DedicatedPort { port, group, resource },
+                        DedicatedPort {
+                            port,
+                            group,
+                            resource,
+                        },
                         Reservation::new(self, group, address, socket),
                     ));
                 }
@@ -168,7 +218,11 @@ impl IngressInner {
                 }
                 Err(error) => {
                     count_dedicated_port_event(DedicatedPortEvent::BindFailed);
-                    sampled!(warn, error = &error as &dyn std::error::Error, "failed to bind dedicated port");
+                    sampled!(
+                        warn,
+                        error = &error as &dyn std::error::Error,
+                        "failed to bind dedicated port"
+                    );
                     return Err(LeaseError::Bind(error));
                 }
             }

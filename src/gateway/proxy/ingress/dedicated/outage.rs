@@ -55,23 +55,33 @@ impl IngressInner {
             .leased
             .iter()
             .filter(|(_, leased)| leased.may_have_sessions && leased.lease.is_valid(now_s));
-        served.map(|(port, leased)| (*port, leased.lease.token_hash())).collect()
+        served
+            .map(|(port, leased)| (*port, leased.lease.token_hash()))
+            .collect()
     }
 
     /// Ends the sessions of the `served` leases that a peer does not list as `current`.
     fn interrupt_unconfirmed(&self, served: &LeaseHolders, current: Option<&LeaseHolders>) {
         for (port, leased) in &mut self.dedicated.state.lock().leased {
-            let is_in = |holders: &LeaseHolders| holders.get(port) == Some(&leased.lease.token_hash());
+            let is_in =
+                |holders: &LeaseHolders| holders.get(port) == Some(&leased.lease.token_hash());
             if !is_in(served) || current.is_some_and(is_in) {
                 continue;
             }
             let principal = leased.lease.credential.principal();
             let caller = &*principal.name;
             if current.is_some() {
-                info!(caller, "closing a dedicated port that a peer gateway reports as released");
+                info!(
+                    caller,
+                    "closing a dedicated port that a peer gateway reports as released"
+                );
             } else {
                 count_dedicated_port_event(DedicatedPortEvent::OutageTimeout);
-                sampled!(warn, caller, "ending the sessions of a dedicated port that cannot be verified");
+                sampled!(
+                    warn,
+                    caller,
+                    "ending the sessions of a dedicated port that cannot be verified"
+                );
             }
             leased.interrupt();
         }
@@ -81,7 +91,11 @@ impl IngressInner {
 impl LeaseTable for IngressInner {
     fn lease_holders(&self) -> LeaseHolders {
         let state = self.dedicated.state.lock();
-        state.leased.iter().map(|(port, leased)| (*port, leased.lease.token_hash())).collect()
+        state
+            .leased
+            .iter()
+            .map(|(port, leased)| (*port, leased.lease.token_hash()))
+            .collect()
     }
 }
 

@@ -29,7 +29,10 @@ pub(super) struct LeaseSuspension {
 impl LeaseSuspension {
     fn new(activity: PortActivity, quarantine: Duration, now: Instant) -> Self {
         let elapsed = Duration::from_secs(activity.active_s.saturating_sub(activity.resumed_s));
-        Self { through_version: activity.version_before_gap, until: now + quarantine.saturating_sub(elapsed) }
+        Self {
+            through_version: activity.version_before_gap,
+            until: now + quarantine.saturating_sub(elapsed),
+        }
     }
 
     pub(super) fn applies_to(self, version: Option<u64>, now: Instant) -> bool {
@@ -60,16 +63,27 @@ impl IngressInner {
     pub(super) async fn mark_activity_periodically(&self) {
         loop {
             let is_used = !self.dedicated.state.lock().versions.is_empty();
-            let is_marked = is_used && self.mark_activity().await.inspect_err(report_store_error).is_ok();
-            sleep(if is_marked { self.dedicated.quarantine / MARKS_PER_QUARANTINE } else { CHECK_INTERVAL })
-                .await;
+            let is_marked = is_used
+                && self
+                    .mark_activity()
+                    .await
+                    .inspect_err(report_store_error)
+                    .is_ok();
+            sleep(if is_marked {
+                self.dedicated.quarantine / MARKS_PER_QUARANTINE
+            } else {
+                CHECK_INTERVAL
+            })
+            .await;
         }
     }
 
     /// Fails only if the store cannot be read, because ports are also served from a read-only store.
     async fn mark_activity(&self) -> Result<Option<PortActivity>, StoreError> {
         let ports = self.store.dedicated_ports();
-        let activity = ports.read_activity(self.dedicated.quarantine.as_secs()).await?;
+        let activity = ports
+            .read_activity(self.dedicated.quarantine.as_secs())
+            .await?;
         if let Some(activity) = activity
             && let Err(error) = ports.save_activity(activity).await
         {
@@ -87,12 +101,25 @@ mod tests {
     fn only_earlier_leases_are_suspended_for_the_rest_of_the_quarantine() {
         let now = Instant::now();
         let quarantine = Duration::from_secs(600);
-        let activity = PortActivity { active_s: 1_100, resumed_s: 1_000, version_before_gap: 7 };
+        let activity = PortActivity {
+            active_s: 1_100,
+            resumed_s: 1_000,
+            version_before_gap: 7,
+        };
         let applies = |activity, version, after_s| {
             let suspension = LeaseSuspension::new(activity, quarantine, now);
             suspension.applies_to(Some(version), now + Duration::from_secs(after_s))
         };
-        assert!(applies(activity, 7, 499) && !applies(activity, 7, 500) && !applies(activity, 8, 0));
-        assert!(!applies(PortActivity { active_s: 9_000, ..activity }, 7, 0));
+        assert!(
+            applies(activity, 7, 499) && !applies(activity, 7, 500) && !applies(activity, 8, 0)
+        );
+        assert!(!applies(
+            PortActivity {
+                active_s: 9_000,
+                ..activity
+            },
+            7,
+            0
+        ));
     }
 }

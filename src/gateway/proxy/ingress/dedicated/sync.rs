@@ -47,7 +47,11 @@ impl Ingress {
     /// while the gateway drains.
     pub async fn run_dedicated_ports(self) {
         let inner = &self.inner;
-        inner.dispatcher.peers().port_sync().set_table(Arc::<IngressInner>::downgrade(inner));
+        inner
+            .dispatcher
+            .peers()
+            .port_sync()
+            .set_table(Arc::<IngressInner>::downgrade(inner));
         tokio::join!(
             inner.follow_port_changes(),
             inner.close_invalid_ports(),
@@ -70,9 +74,11 @@ impl IngressInner {
             match self.read_ports(cursor).await {
                 Some(latest) => {
                     cursor = latest;
-                    let _ =
-                        timeout(self.port_poll_interval(), self.dispatcher.peers().port_sync().requested())
-                            .await;
+                    let _ = timeout(
+                        self.port_poll_interval(),
+                        self.dispatcher.peers().port_sync().requested(),
+                    )
+                    .await;
                 }
                 None => {
                     // The database that comes back may be a restored one.
@@ -86,25 +92,50 @@ impl IngressInner {
     /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has to be read.
     async fn read_ports(self: &Arc<Self>, cursor: PortCursor) -> Option<PortCursor> {
         let started = Instant::now();
-        let known = self.dedicated.state.lock().versions.values().copied().max().unwrap_or_default();
+        let known = self
+            .dedicated
+            .state
+            .lock()
+            .versions
+            .values()
+            .copied()
+            .max()
+            .unwrap_or_default();
         let read = Box::pin(async {
             self.load_suspension().await?;
-            self.store.dedicated_ports().changes_since(cursor.version).await
+            self.store
+                .dedicated_ports()
+                .changes_since(cursor.version)
+                .await
         });
         // Only a store that no other gateway changes is as good as its local copy.
-        let changes = if self.store.is_shared() { read.await } else { with_cached_reads(read).await };
+        let changes = if self.store.is_shared() {
+            read.await
+        } else {
+            with_cached_reads(read).await
+        };
         let changes = changes.inspect_err(report_store_error).ok()?;
         // The cursor's own port is listed again, unless the database has gone back in time.
-        if cursor.version > 0 && changes.records.iter().all(|record| record.port.port != cursor.port) {
+        if cursor.version > 0
+            && changes
+                .records
+                .iter()
+                .all(|record| record.port.port != cursor.port)
+        {
             return None;
         }
-        let latest =
-            changes.records.last().map(|last| PortCursor { version: last.version, port: last.port.port });
+        let latest = changes.records.last().map(|last| PortCursor {
+            version: last.version,
+            port: last.port.port,
+        });
         let mut state = self.dedicated.state.lock();
         state.allocator.now_s = changes.now_s.unwrap_or_else(now_s);
         match cursor.version {
             0 => state.replace_all(&changes.records, known),
-            _ => changes.records.iter().for_each(|record| state.apply(record)),
+            _ => changes
+                .records
+                .iter()
+                .for_each(|record| state.apply(record)),
         }
         self.bind_leased_ports(&mut state);
         self.dispatcher.peers().port_sync().record_read(started);
@@ -129,7 +160,12 @@ impl IngressInner {
                 }
                 unavailable += usize::from(is_valid && leased.listening.is_none());
             }
-            for (label, count) in state.allocator.counts().into_iter().chain([("unavailable", unavailable)]) {
+            for (label, count) in state
+                .allocator
+                .counts()
+                .into_iter()
+                .chain([("unavailable", unavailable)])
+            {
                 metrics::set_dedicated_ports(label, count);
             }
         }
@@ -141,12 +177,20 @@ impl IngressInner {
             sleep(RELEASE_INTERVAL).await;
             let is_due = {
                 let state = self.dedicated.state.lock();
-                state.leased.values().any(|leased| leased.lease.credential.has_ended())
+                state
+                    .leased
+                    .values()
+                    .any(|leased| leased.lease.credential.has_ended())
                     || !state.versions.is_empty() && purged_at.elapsed() >= PURGE_INTERVAL
             };
             if is_due {
                 purged_at = Instant::now();
-                if let Err(error) = self.store.dedicated_ports().release_expired(EXPIRED_RETENTION_S).await {
+                if let Err(error) = self
+                    .store
+                    .dedicated_ports()
+                    .release_expired(EXPIRED_RETENTION_S)
+                    .await
+                {
                     report_store_error(&error);
                 }
             }
@@ -154,7 +198,11 @@ impl IngressInner {
     }
 
     fn port_poll_interval(&self) -> Duration {
-        if self.dedicated.state.lock().leased.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }
+        if self.dedicated.state.lock().leased.is_empty() {
+            IDLE_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        }
     }
 }
 
@@ -171,10 +219,17 @@ impl DedicatedState {
         });
         let held: BTreeSet<_> = held.collect();
         let lost = self.leased.extract_if(.., |port, leased| {
-            self.versions.get(port) <= Some(&known) && !held.contains(&(*port, leased.lease.token_hash()))
+            self.versions.get(port) <= Some(&known)
+                && !held.contains(&(*port, leased.lease.token_hash()))
         });
         for (port, leased) in lost.collect::<Vec<_>>() {
-            self.set_use(port, PortUse::Retired { owner: leased.owner.clone(), at_s: self.allocator.now_s });
+            self.set_use(
+                port,
+                PortUse::Retired {
+                    owner: leased.owner.clone(),
+                    at_s: self.allocator.now_s,
+                },
+            );
             sampled!(
                 warn,
                 caller = &*leased.lease.credential.principal().name,

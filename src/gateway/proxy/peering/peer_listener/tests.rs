@@ -58,9 +58,17 @@ impl TestGateway {
         let sessions = SessionLog::default();
         let peers = PeerGateways::default();
         let shutdown = ShutdownPhases::default();
-        let limits = DispatchLimits { agent_wait_timeout, ..Default::default() };
-        let dispatcher =
-            Dispatcher::new(registry.clone(), peers.clone(), sessions.clone(), limits, shutdown.clone());
+        let limits = DispatchLimits {
+            agent_wait_timeout,
+            ..Default::default()
+        };
+        let dispatcher = Dispatcher::new(
+            registry.clone(),
+            peers.clone(),
+            sessions.clone(),
+            limits,
+            shutdown.clone(),
+        );
         let peer_listener = PeerListener::new(
             store.clone(),
             registry.clone(),
@@ -70,7 +78,17 @@ impl TestGateway {
             Budget::new(1 << 30),
             shutdown.drain.clone(),
         );
-        Self { id, store, registry, sessions, peers, dispatcher, shutdown, peer_listener, _dir: dir }
+        Self {
+            id,
+            store,
+            registry,
+            sessions,
+            peers,
+            dispatcher,
+            shutdown,
+            peer_listener,
+            _dir: dir,
+        }
     }
 
     /// Gives this gateway a tunnel to `other`.
@@ -80,7 +98,11 @@ impl TestGateway {
         self.peers.enable_peering();
         self.peers.add_tunnel(other.id, near.clone());
         let peer_listener = other.peer_listener.clone();
-        tokio::spawn(async move { peer_listener.accept_sessions(&far, &Default::default()).await });
+        tokio::spawn(async move {
+            peer_listener
+                .accept_sessions(&far, &Default::default())
+                .await
+        });
         near
     }
 
@@ -95,7 +117,11 @@ impl TestGateway {
         let (near, accepted) = tcp_pair().await;
         let meters = SessionMeters::for_group("site".into());
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(accepted, loopback_access(&self.dispatcher, from, ""), meters);
+        self.dispatcher.spawn_tcp_session(
+            accepted,
+            loopback_access(&self.dispatcher, from, ""),
+            meters,
+        );
         (near, from)
     }
 
@@ -128,14 +154,32 @@ async fn session_is_forwarded_to_peer_with_agent() {
     local.connect_to(&remote).await;
     let _member = remote.connect_agent(echo_handler).await;
     let (caller, from) = local.connect_caller().await;
-    let text: Vec<u8> = (0..50_000_u32).flat_map(u32::to_be_bytes).take(60_000).collect();
-    assert!(round_trip(caller, &text).await.unwrap() == text, "each byte once, in order");
+    let text: Vec<u8> = (0..50_000_u32)
+        .flat_map(u32::to_be_bytes)
+        .take(60_000)
+        .collect();
+    assert!(
+        round_trip(caller, &text).await.unwrap() == text,
+        "each byte once, in order"
+    );
     let near = local.ended_record(1).await;
     let far = remote.ended_record(1).await;
-    assert_eq!((near.member, near.member_name), (None, format!("via {}", remote.id)));
-    assert_eq!((near.outcome.as_str(), near.bytes_up, near.bytes_down), ("closed", 60_000, 60_000));
-    assert_eq!((far.member, far.caller, far.trace), (Some(test_agent_id(1)), from, near.trace));
-    assert_eq!((far.outcome.as_str(), far.bytes_up, far.bytes_down), ("closed", 60_000, 60_000));
+    assert_eq!(
+        (near.member, near.member_name),
+        (None, format!("via {}", remote.id))
+    );
+    assert_eq!(
+        (near.outcome.as_str(), near.bytes_up, near.bytes_down),
+        ("closed", 60_000, 60_000)
+    );
+    assert_eq!(
+        (far.member, far.caller, far.trace),
+        (Some(test_agent_id(1)), from, near.trace)
+    );
+    assert_eq!(
+        (far.outcome.as_str(), far.bytes_up, far.bytes_down),
+        ("closed", 60_000, 60_000)
+    );
 }
 
 #[tokio::test]
@@ -143,8 +187,16 @@ async fn local_agent_is_preferred_over_peer() {
     let local = TestGateway::new(1).await;
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
-    let _members = (local.connect_agent(echo_handler).await, remote.connect_agent(echo_handler).await);
-    assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
+    let _members = (
+        local.connect_agent(echo_handler).await,
+        remote.connect_agent(echo_handler).await,
+    );
+    assert_eq!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .unwrap(),
+        b"hello"
+    );
     assert_eq!(local.ended_record(1).await.member, Some(test_agent_id(1)));
     assert!(remote.sessions.get(1).is_none());
 }
@@ -158,15 +210,31 @@ async fn healthy_remote_agent_is_preferred_over_unhealthy_local() {
     let mut down = group_at(1, &[1], &["db"]).snapshot;
     down.applied += 1;
     let status = warren_core::group::state::HealthState::Down;
-    down.resource_health.entry((test_agent_id(1), name("db"))).or_default().status = status;
+    down.resource_health
+        .entry((test_agent_id(1), name("db")))
+        .or_default()
+        .status = status;
     local.registry.apply_snapshot(&member.tunnel, down);
     let elsewhere = remote.connect_agent(echo_handler).await;
-    assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
-    assert_eq!(local.ended_record(1).await.member_name, format!("via {}", remote.id));
+    assert_eq!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .unwrap(),
+        b"hello"
+    );
+    assert_eq!(
+        local.ended_record(1).await.member_name,
+        format!("via {}", remote.id)
+    );
 
     // Without an agent at the peer, the unhealthy local one is used anyway.
     remote.registry.remove_tunnel(&elsewhere.tunnel);
-    assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
+    assert_eq!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .unwrap(),
+        b"hello"
+    );
     assert_eq!(local.ended_record(2).await.member, Some(test_agent_id(1)));
 }
 
@@ -175,9 +243,15 @@ async fn target_refusal_is_not_forwarded() {
     let local = TestGateway::new(1).await;
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
-    let _members =
-        (local.connect_agent(reject_as_refused).await, remote.connect_agent(reject_as_refused).await);
-    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
+    let _members = (
+        local.connect_agent(reject_as_refused).await,
+        remote.connect_agent(reject_as_refused).await,
+    );
+    assert!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .is_err()
+    );
     assert_eq!(local.ended_record(1).await.outcome.as_str(), "refused");
     assert!(remote.sessions.get(1).is_none());
 }
@@ -216,10 +290,17 @@ async fn waiting_callers_are_throttled_until_peer_accepts() {
     });
     let mut callers = Vec::new();
     for _ in 0..50 {
-        callers.push(tokio::spawn(round_trip(local.connect_caller().await.0, b"hello")));
+        callers.push(tokio::spawn(round_trip(
+            local.connect_caller().await.0,
+            b"hello",
+        )));
     }
     wait_until("the peer is asked repeatedly", || asked.load(Relaxed) >= 3).await;
-    assert!(asked.load(Relaxed) < 10, "{asked:?} times for {} callers", callers.len());
+    assert!(
+        asked.load(Relaxed) < 10,
+        "{asked:?} times for {} callers",
+        callers.len()
+    );
     takes.store(true, Relaxed);
     for caller in callers {
         assert_eq!(caller.await.unwrap().unwrap(), b"hello");
@@ -238,7 +319,10 @@ async fn new_local_agent_preempts_slow_peer() {
     let _silent = remote.connect_agent(never_respond).await;
     let (caller, _) = local.connect_caller().await;
     let response = tokio::spawn(round_trip(caller, b"hello"));
-    wait_until("the other one tries", || remote.sessions.open_session_count() == 1).await;
+    wait_until("the other one tries", || {
+        remote.sessions.open_session_count() == 1
+    })
+    .await;
     let _member = local.connect_agent(echo_handler).await;
     assert_eq!(response.await.unwrap().unwrap(), b"hello");
     let timed_out = SessionOutcome::NotOpened(SessionFailure::AgentTimeout);
@@ -253,7 +337,11 @@ async fn session_without_agents_is_forwarded_only_one_hop() {
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     remote.connect_to(&local).await;
-    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
+    assert!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .is_err()
+    );
     let record = local.ended_record(1).await;
     assert_eq!(record.outcome.as_str(), "no_agent_available");
     let answer = format!(
@@ -261,7 +349,10 @@ async fn session_without_agents_is_forwarded_only_one_hop() {
         remote.id
     );
     assert!(record.detail.ends_with(&answer), "{}", record.detail);
-    assert!(local.sessions.get(2).is_none(), "the session was not forwarded back");
+    assert!(
+        local.sessions.get(2).is_none(),
+        "the session was not forwarded back"
+    );
 }
 
 #[tokio::test]
@@ -276,8 +367,18 @@ async fn draining_gateway_forwards_but_does_not_wait() {
     assert_eq!(local.ended_record(1).await.outcome.as_str(), "stopping");
 
     let _member = remote.connect_agent(echo_handler).await;
-    assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
-    tokio::time::timeout(Duration::from_secs(5), local.dispatcher.wait_for_pending_opens()).await.unwrap();
+    assert_eq!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .unwrap(),
+        b"hello"
+    );
+    tokio::time::timeout(
+        Duration::from_secs(5),
+        local.dispatcher.wait_for_pending_opens(),
+    )
+    .await
+    .unwrap();
 }
 
 fn reject_as_refused(incoming: IncomingSession) {
@@ -292,8 +393,15 @@ async fn target_refusal_at_peer_is_final() {
     local.connect_to(&second).await;
     local.connect_to(&third).await;
     local.peers.set_preferred_peer(test_group_id(), second.id);
-    let _members = (second.connect_agent(reject_as_refused).await, third.connect_agent(echo_handler).await);
-    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
+    let _members = (
+        second.connect_agent(reject_as_refused).await,
+        third.connect_agent(echo_handler).await,
+    );
+    assert!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .is_err()
+    );
     assert_eq!(local.ended_record(1).await.outcome.as_str(), "refused");
     assert!(third.sessions.get(1).is_none());
 }
@@ -306,7 +414,12 @@ async fn last_accepting_peer_is_tried_first_unless_closed() {
     local.connect_to(&second).await;
     let link = local.connect_to(&third).await;
     let order = || {
-        local.peers.candidates_for(test_group_id()).iter().map(|choice| choice.gateway).collect::<Vec<_>>()
+        local
+            .peers
+            .candidates_for(test_group_id())
+            .iter()
+            .map(|choice| choice.gateway)
+            .collect::<Vec<_>>()
     };
     assert_eq!(order(), [second.id, third.id]);
     local.peers.set_preferred_peer(test_group_id(), third.id);
@@ -325,7 +438,12 @@ async fn resource_missing_from_stale_view_is_forwarded() {
     group_at(1, &[1], &[]).report(&local.registry, &former.tunnel);
     local.registry.remove_tunnel(&former.tunnel);
     let _member = remote.connect_agent(echo_handler).await;
-    assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
+    assert_eq!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .unwrap(),
+        b"hello"
+    );
 }
 
 #[tokio::test]
@@ -334,12 +452,20 @@ async fn anonymous_session_from_a_stale_peer_needs_a_token() {
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let kind = ResourceKind::Http("app:80".parse().unwrap(), Default::default());
-    let closed = Resource { kind, callers: SourceAcl::Token, ..Resource::new("app:80".parse().unwrap()) };
+    let closed = Resource {
+        kind,
+        callers: SourceAcl::Token,
+        ..Resource::new("app:80".parse().unwrap())
+    };
     let member = connect_agent(&remote.registry, 1, echo_handler).await;
     group_at(1, &[1], &[])
         .with(vec![testing::resource(name("db"), closed)])
         .report(&remote.registry, &member.tunnel);
-    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
+    assert!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .is_err()
+    );
     assert_eq!(
         local.ended_record(1).await.outcome,
         SessionOutcome::NotOpened(SessionFailure::AgentRejected(OpenResult::Denied))
@@ -351,21 +477,38 @@ async fn peer_with_a_later_access_rule_ends_and_refuses_forwarded_sessions() {
     let local = TestGateway::new(1).await;
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
-    local.registry.set_routing_inputs(test_group_id(), group_at(1, &[1], &["db"]).inputs());
+    local
+        .registry
+        .set_routing_inputs(test_group_id(), group_at(1, &[1], &["db"]).inputs());
     let member = remote.connect_agent(echo_handler).await;
     let open = async |caller| {
         let access = loopback_access(&local.dispatcher, "127.0.0.1:1".parse().unwrap(), caller);
-        local.dispatcher.open_session(access, SessionPurpose::Plain).await
+        local
+            .dispatcher
+            .open_session(access, SessionPurpose::Plain)
+            .await
     };
     let mut anonymous = open("").await.unwrap();
     let _with_token = open("etl").await.unwrap();
-    let changed = Resource { callers: SourceAcl::Token, ..Resource::new("db.corp:5432".parse().unwrap()) };
+    let changed = Resource {
+        callers: SourceAcl::Token,
+        ..Resource::new("db.corp:5432".parse().unwrap())
+    };
     let group = group_at(1, &[1], &["db"]).with(vec![testing::resource(name("db"), changed)]);
     group.report(&remote.registry, &member.tunnel);
     anonymous.agent_stream().wait_for_reset().await;
-    wait_until("only the caller with a token is left", || remote.sessions.open_session_count() == 1).await;
-    assert_eq!(remote.sessions.get(1).unwrap().detail, "this resource requires a token");
-    assert_eq!(remote.sessions.get(2).unwrap().outcome, SessionOutcome::Open);
+    wait_until("only the caller with a token is left", || {
+        remote.sessions.open_session_count() == 1
+    })
+    .await;
+    assert_eq!(
+        remote.sessions.get(1).unwrap().detail,
+        "this resource requires a token"
+    );
+    assert_eq!(
+        remote.sessions.get(2).unwrap().outcome,
+        SessionOutcome::Open
+    );
     assert!(open("").await.is_err());
     assert!(open("etl").await.is_ok());
 }
@@ -375,12 +518,22 @@ async fn suspended_resource_is_neither_served_nor_forwarded() {
     let local = TestGateway::new(1).await;
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
-    let _members = [local.connect_agent(echo_handler).await, remote.connect_agent(echo_handler).await];
+    let _members = [
+        local.connect_agent(echo_handler).await,
+        remote.connect_agent(echo_handler).await,
+    ];
     let mut inputs = group_at(1, &[1], &["db"]).inputs();
     inputs.suspended.insert(name("db"));
     local.registry.set_routing_inputs(test_group_id(), inputs);
-    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
-    assert_eq!(local.ended_record(1).await.outcome, SessionOutcome::NotOpened(SessionFailure::CallerDenied));
+    assert!(
+        round_trip(local.connect_caller().await.0, b"hello")
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        local.ended_record(1).await.outcome,
+        SessionOutcome::NotOpened(SessionFailure::CallerDenied)
+    );
 }
 
 #[tokio::test]
@@ -390,10 +543,19 @@ async fn unregistered_or_expired_peer_is_rejected() {
         let now = SystemTime::now();
         let off = Duration::from_secs(left_s.unsigned_abs());
         let not_after = if left_s < 0 { now - off } else { now + off };
-        let validity = Validity { not_before: now - Duration::from_secs(600), not_after };
-        GatewayIdentity { gateway: GatewayId::from_random(number), validity }
+        let validity = Validity {
+            not_before: now - Duration::from_secs(600),
+            not_after,
+        };
+        GatewayIdentity {
+            gateway: GatewayId::from_random(number),
+            validity,
+        }
     };
-    assert_eq!(local.peer_listener.check_peer(&identity(2, 60)).await, Err("unknown_gateway"));
+    assert_eq!(
+        local.peer_listener.check_peer(&identity(2, 60)).await,
+        Err("unknown_gateway")
+    );
     let record = GatewayRecord {
         id: GatewayId::from_random(2),
         url: "https://two".into(),
@@ -402,21 +564,41 @@ async fn unregistered_or_expired_peer_is_rejected() {
         heartbeat_age_s: 0,
     };
     local.store.gateways().heartbeat(&record).await.unwrap();
-    assert_eq!(local.peer_listener.check_peer(&identity(2, 60)).await, Ok(()));
-    assert_eq!(local.peer_listener.check_peer(&identity(2, -60)).await, Err("cert_expired"));
-    assert_eq!(local.peer_listener.check_peer(&identity(1, 60)).await, Err("unknown_gateway"), "its own id");
+    assert_eq!(
+        local.peer_listener.check_peer(&identity(2, 60)).await,
+        Ok(())
+    );
+    assert_eq!(
+        local.peer_listener.check_peer(&identity(2, -60)).await,
+        Err("cert_expired")
+    );
+    assert_eq!(
+        local.peer_listener.check_peer(&identity(1, 60)).await,
+        Err("unknown_gateway"),
+        "its own id"
+    );
     local.store.gateways().deregister(record.id).await.unwrap();
-    assert_eq!(local.peer_listener.check_peer(&identity(2, 60)).await, Err("unknown_gateway"));
+    assert_eq!(
+        local.peer_listener.check_peer(&identity(2, 60)).await,
+        Err("unknown_gateway")
+    );
 
     local.store.gateways().heartbeat(&record).await.unwrap();
-    local.peer_listener.check_peer(&identity(2, 60)).await.unwrap();
+    local
+        .peer_listener
+        .check_peer(&identity(2, 60))
+        .await
+        .unwrap();
     local.store.close().await;
     assert_eq!(
         local.peer_listener.check_peer(&identity(2, 60)).await,
         Ok(()),
         "the peer was admitted before the store outage"
     );
-    assert_eq!(local.peer_listener.check_peer(&identity(3, 60)).await, Err("store_unavailable"));
+    assert_eq!(
+        local.peer_listener.check_peer(&identity(3, 60)).await,
+        Err("store_unavailable")
+    );
 }
 
 #[test]

@@ -20,9 +20,13 @@ pub(super) fn collect_failing_targets(
 ) -> BTreeMap<Name, Vec<FailingTarget>> {
     let mut by_resource: BTreeMap<Name, Vec<FailingTarget>> = BTreeMap::new();
     for id in serving {
-        let Some(member) = view.members.get(id) else { continue };
+        let Some(member) = view.members.get(id) else {
+            continue;
+        };
         // What an agent reported over an earlier tunnel is out of date.
-        let local = seen.and_then(|seen| seen.get(id)).filter(|agent| !agent.tunnels.is_empty());
+        let local = seen
+            .and_then(|seen| seen.get(id))
+            .filter(|agent| !agent.tunnels.is_empty());
         let reports = match local.and_then(|agent| agent.snapshot.as_deref()) {
             Some(own) => own
                 .self_report
@@ -30,14 +34,27 @@ pub(super) fn collect_failing_targets(
                 .iter()
                 .map(|one| TargetReport::new(one, str::to_owned))
                 .collect(),
-            None => at_peers.get(id).map(|remote| remote.failing_targets.clone()).unwrap_or_default(),
+            None => at_peers
+                .get(id)
+                .map(|remote| remote.failing_targets.clone())
+                .unwrap_or_default(),
         };
         for reported in reports {
-            let Ok(name) = reported.resource.parse::<Name>() else { continue };
-            let Some(known) = view.resources.get(&name).filter(|_| view.selects(*id, &name)) else {
+            let Ok(name) = reported.resource.parse::<Name>() else {
                 continue;
             };
-            if known.resource.targets().any(|target| target.to_string() == reported.target) {
+            let Some(known) = view
+                .resources
+                .get(&name)
+                .filter(|_| view.selects(*id, &name))
+            else {
+                continue;
+            };
+            if known
+                .resource
+                .targets()
+                .any(|target| target.to_string() == reported.target)
+            {
                 by_resource.entry(name).or_default().push(FailingTarget {
                     target: reported.target,
                     agent_id: id.to_string(),
@@ -55,12 +72,21 @@ pub(super) fn collect_failing_targets(
 /// the normal state of all targets but one.
 pub(super) fn describe_down_targets(failing: &[FailingTarget]) -> Option<String> {
     let mut agents_by_target: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for down in failing.iter().filter(|one| one.code != ConditionKind::TargetNotWritable.code()) {
-        agents_by_target.entry(&down.target).or_default().insert(&down.agent_name);
+    for down in failing
+        .iter()
+        .filter(|one| one.code != ConditionKind::TargetNotWritable.code())
+    {
+        agents_by_target
+            .entry(&down.target)
+            .or_default()
+            .insert(&down.agent_name);
     }
     let mut parts = Vec::new();
     for (target, agents) in agents_by_target {
-        parts.push(format!("{target} from {}", Vec::from_iter(agents).join(", ")));
+        parts.push(format!(
+            "{target} from {}",
+            Vec::from_iter(agents).join(", ")
+        ));
     }
     (!parts.is_empty()).then(|| parts.join("; "))
 }

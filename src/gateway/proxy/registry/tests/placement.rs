@@ -24,13 +24,24 @@ struct PlacedAgent {
 fn any_agent() -> impl Strategy<Value = PlacedAgent> {
     let admin_state =
         prop_oneof![5 => Just(MemberAdminState::Enabled), 1 => Just(MemberAdminState::Draining)];
-    (any::<[bool; GATEWAYS]>(), admin_state, 1..200_u16, 0..2_u8, proptest::bool::weighted(0.2)).prop_map(
-        |(tunnels, admin_state, weight, tier, is_target_down)| PlacedAgent {
-            tunnels,
-            settings: MemberSettings { admin_state, weight, tier },
-            is_target_down,
-        },
+    (
+        any::<[bool; GATEWAYS]>(),
+        admin_state,
+        1..200_u16,
+        0..2_u8,
+        proptest::bool::weighted(0.2),
     )
+        .prop_map(
+            |(tunnels, admin_state, weight, tier, is_target_down)| PlacedAgent {
+                tunnels,
+                settings: MemberSettings {
+                    admin_state,
+                    weight,
+                    tier,
+                },
+                is_target_down,
+            },
+        )
 }
 
 /// Returns a gateway to which the agents that `is_here` selects have connected and reported.
@@ -40,19 +51,34 @@ async fn start_gateway(
     is_here: impl Fn(&PlacedAgent) -> bool,
 ) -> (Registry, Vec<ConnectedAgent>) {
     let numbers: Vec<u64> = (1..=agents.len() as u64).collect();
-    let resource = Resource { policy, ..Resource::new("db.corp:5432".parse().unwrap()) };
-    let settings =
-        (1..).zip(agents).map(|(number, agent)| Setting::Agent(test_agent_id(number), agent.settings));
-    let group =
-        group_at(1, &numbers, &[]).with(settings.chain([testing::resource(name("db"), resource)]).collect());
+    let resource = Resource {
+        policy,
+        ..Resource::new("db.corp:5432".parse().unwrap())
+    };
+    let settings = (1..)
+        .zip(agents)
+        .map(|(number, agent)| Setting::Agent(test_agent_id(number), agent.settings));
+    let group = group_at(1, &numbers, &[]).with(
+        settings
+            .chain([testing::resource(name("db"), resource)])
+            .collect(),
+    );
     let registry = Registry::default();
     registry.set_routing_inputs(test_group_id(), group.inputs());
     let mut connected = Vec::new();
     for (number, agent) in (1..).zip(agents).filter(|(_, agent)| is_here(agent)) {
-        let mut snapshot = Snapshot { member: test_agent_id(number), ..group.snapshot.clone() };
+        let mut snapshot = Snapshot {
+            member: test_agent_id(number),
+            ..group.snapshot.clone()
+        };
         if agent.is_target_down {
-            let down = HealthRecord { status: HealthState::Down, ..Default::default() };
-            snapshot.resource_health.insert((snapshot.member, name("db")), down);
+            let down = HealthRecord {
+                status: HealthState::Down,
+                ..Default::default()
+            };
+            snapshot
+                .resource_health
+                .insert((snapshot.member, name("db")), down);
         }
         let one = connect_agent(&registry, number, echo_handler).await;
         registry.apply_snapshot(&one.tunnel, snapshot);
@@ -63,7 +89,10 @@ async fn start_gateway(
 
 fn published_agents(registry: &Registry) -> BTreeMap<AgentId, RemoteAgent> {
     let observed = registry.observe_group(test_group_id()).unwrap();
-    describe_local_agents(&observed, &evaluate_group(Some(&observed), &Default::default()))
+    describe_local_agents(
+        &observed,
+        &evaluate_group(Some(&observed), &Default::default()),
+    )
 }
 
 /// Returns the agents that a session may go to. Peers decline those that have no tunnel anywhere.
@@ -76,10 +105,19 @@ fn allowed_agents(
     let resource = name("db");
     let mut declined = Vec::new();
     loop {
-        let request =
-            RouteRequest { tried, may_forward: true, declined: &declined, ..RouteRequest::new(&resource, 7) };
-        let routed = registry.get_or_create_group(test_group_id()).route(request, 1, Instant::now());
-        let RouteResult::Agent(chosen) = routed else { return Vec::new() };
+        let request = RouteRequest {
+            tried,
+            may_forward: true,
+            declined: &declined,
+            ..RouteRequest::new(&resource, 7)
+        };
+        let routed =
+            registry
+                .get_or_create_group(test_group_id())
+                .route(request, 1, Instant::now());
+        let RouteResult::Agent(chosen) = routed else {
+            return Vec::new();
+        };
         if offline.contains(&chosen.session.agent) {
             declined.push(chosen.session.agent);
             continue;
@@ -103,9 +141,15 @@ async fn compare_with_one_gateway(agents: &[PlacedAgent], policy: Policy) {
     for index in 0..GATEWAYS {
         gateways.push(start_gateway(agents, policy, |agent| agent.tunnels[index]).await);
     }
-    let published: Vec<_> = gateways.iter().map(|(registry, _)| published_agents(registry)).collect();
+    let published: Vec<_> = gateways
+        .iter()
+        .map(|(registry, _)| published_agents(registry))
+        .collect();
     for (index, (registry, _)) in gateways.iter().enumerate() {
-        let of_peers = published.iter().enumerate().filter(|(peer, _)| *peer != index);
+        let of_peers = published
+            .iter()
+            .enumerate()
+            .filter(|(peer, _)| *peer != index);
         let at_peers = of_peers.flat_map(|(_, agents)| agents.clone()).collect();
         registry.set_remote_agents([(test_group_id(), at_peers)].into());
         // The first attempt, and each retry.

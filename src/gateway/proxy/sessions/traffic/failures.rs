@@ -67,7 +67,11 @@ impl FailureTable {
             let known = &mut self.entries[index];
             let count = known.count + failure.count;
             let session = failure.session.or(known.session);
-            *known = RecentFailure { count, session, ..failure };
+            *known = RecentFailure {
+                count,
+                session,
+                ..failure
+            };
             self.last_ms = self.last_ms.max(known.last_ms);
             return;
         }
@@ -84,10 +88,14 @@ impl FailureTable {
     }
 
     pub(super) fn merge(&mut self, newer: Self) {
-        newer.entries.into_iter().for_each(|failure| self.add(failure));
+        newer
+            .entries
+            .into_iter()
+            .for_each(|failure| self.add(failure));
     }
 
     pub(super) fn expire(&mut self, now_ms: u64) {
-        self.entries.retain(|entry| entry.last_ms + RETENTION_MS > now_ms);
+        self.entries
+            .retain(|entry| entry.last_ms + RETENTION_MS > now_ms);
     }
 }

@@ -84,35 +84,62 @@ impl MarkerLog {
     pub(super) fn observe(&mut self, state: &GroupStateSample, now_ms: u64) {
         let mut changes = Vec::new();
         self.agents.retain(|id, _| state.agents.contains_key(id));
-        let initial = if self.has_observed { AgentPhase::Joining } else { AgentPhase::Unseen };
+        let initial = if self.has_observed {
+            AgentPhase::Joining
+        } else {
+            AgentPhase::Unseen
+        };
         self.has_observed = true;
         for (id, status) in &state.agents {
-            changes.extend(self.agents.entry(*id).or_insert(initial).advance(*id, *status));
+            changes.extend(
+                self.agents
+                    .entry(*id)
+                    .or_insert(initial)
+                    .advance(*id, *status),
+            );
         }
         if let Some(revision) = state.revision
-            && self.revision.replace(revision).is_some_and(|before| before != revision)
+            && self
+                .revision
+                .replace(revision)
+                .is_some_and(|before| before != revision)
         {
             changes.push(GroupChange::ConfigChanged(revision));
         }
         if let Some(leader) = state.leader
-            && self.leader.replace(leader).is_some_and(|before| before != leader)
+            && self
+                .leader
+                .replace(leader)
+                .is_some_and(|before| before != leader)
         {
             changes.push(GroupChange::LeaderChanged(leader));
         }
-        if (state.quorum || self.quorum.is_some()) && self.quorum.replace(state.quorum) == Some(!state.quorum)
+        if (state.quorum || self.quorum.is_some())
+            && self.quorum.replace(state.quorum) == Some(!state.quorum)
         {
-            changes.push(if state.quorum { GroupChange::QuorumRestored } else { GroupChange::QuorumLost });
+            changes.push(if state.quorum {
+                GroupChange::QuorumRestored
+            } else {
+                GroupChange::QuorumLost
+            });
         }
         for change in changes {
             if self.markers.len() == MAX_MARKERS {
                 self.markers.pop_front();
             }
-            self.markers.push_back(Marker { time_ms: now_ms, change });
+            self.markers.push_back(Marker {
+                time_ms: now_ms,
+                change,
+            });
         }
     }
 
     pub(super) fn expire(&mut self, now_ms: u64) {
-        while self.markers.front().is_some_and(|oldest| oldest.time_ms + RETENTION_MS <= now_ms) {
+        while self
+            .markers
+            .front()
+            .is_some_and(|oldest| oldest.time_ms + RETENTION_MS <= now_ms)
+        {
             self.markers.pop_front();
         }
     }

@@ -30,9 +30,13 @@ impl<T: Copy + Default + AddAssign> Ring<T> {
         let step = time_s / resolution.step_s;
         if !self.expire(resolution, time_s) {
             // Growing by doubling would waste up to half of the memory.
-            *self = Self { first: step, steps: VecDeque::with_capacity(resolution.steps) };
+            *self = Self {
+                first: step,
+                steps: VecDeque::with_capacity(resolution.steps),
+            };
         }
-        self.steps.resize(step.saturating_sub(self.first) as usize + 1, T::default());
+        self.steps
+            .resize(step.saturating_sub(self.first) as usize + 1, T::default());
         if let Some(newest) = self.steps.back_mut() {
             *newest += counts;
         }
@@ -54,14 +58,23 @@ impl<T: Copy + Default + AddAssign> Ring<T> {
     pub(super) fn sum(&self, resolution: Resolution, time_s: u64) -> T {
         let expired = resolution.oldest_step(time_s).saturating_sub(self.first);
         let mut sum = T::default();
-        self.steps.iter().skip(expired as usize).for_each(|step| sum += *step);
+        self.steps
+            .iter()
+            .skip(expired as usize)
+            .for_each(|step| sum += *step);
         sum
     }
 
     /// Adds each step to its element of `sums`, whose first element is step number `first`.
     pub(super) fn add_to(&self, first: u64, sums: &mut [T]) {
-        let sums = sums.iter_mut().skip(self.first.saturating_sub(first) as usize);
-        for (sum, step) in sums.zip(self.steps.iter().skip(first.saturating_sub(self.first) as usize)) {
+        let sums = sums
+            .iter_mut()
+            .skip(self.first.saturating_sub(first) as usize);
+        for (sum, step) in sums.zip(
+            self.steps
+                .iter()
+                .skip(first.saturating_sub(self.first) as usize),
+        ) {
             *sum += *step;
         }
     }

@@ -11,10 +11,17 @@ const DAY_S: u64 = 86_400;
 fn sample(agents: impl IntoIterator<Item = u64>) -> TrafficSample {
     let mut sample = TrafficSample::default();
     for number in agents {
-        let key = EdgeKey { agent: Some(test_agent_id(number)), resource: name("db") };
+        let key = EdgeKey {
+            agent: Some(test_agent_id(number)),
+            resource: name("db"),
+        };
         let edge = sample.edge(test_group_id(), key);
         edge.sessions = 3;
-        edge.counts.traffic = TrafficCounts { opened: 1, bytes_to_caller: 200, ..Default::default() };
+        edge.counts.traffic = TrafficCounts {
+            opened: 1,
+            bytes_to_caller: 200,
+            ..Default::default()
+        };
     }
     sample
 }
@@ -42,17 +49,29 @@ fn opened(history: &TrafficHistory, range: HistoryRange) -> u32 {
 fn steady_traffic_has_the_same_rate_in_every_recorded_step() {
     let mut history = TrafficHistory::default();
     // The first and last steps are partial, and the two shorter ranges wrap around.
-    (4..=4_004).step_by(2).for_each(|after_s| record(&mut history, sample([1, 2]), after_s));
+    (4..=4_004)
+        .step_by(2)
+        .for_each(|after_s| record(&mut history, sample([1, 2]), after_s));
     for range in HistoryRange::ALL {
         let timeline = history.timeline(range);
         for (index, step) in total(&history, range).iter().enumerate() {
             let seconds = timeline.recorded_s(index, 1);
-            assert_eq!((step.bytes_to_caller, u64::from(step.session_seconds)), (200 * seconds, 6 * seconds));
+            assert_eq!(
+                (step.bytes_to_caller, u64::from(step.session_seconds)),
+                (200 * seconds, 6 * seconds)
+            );
         }
     }
     assert_eq!(history.timeline(HistoryRange::Day).recorded_s(0, 96), 4_002);
     let current = group(&history).current();
-    assert_eq!((current.sessions, current.counts.traffic.opened, history.current_window_s()), (6, 10, 10));
+    assert_eq!(
+        (
+            current.sessions,
+            current.counts.traffic.opened,
+            history.current_window_s()
+        ),
+        (6, 10, 10)
+    );
 }
 
 #[test]
@@ -61,7 +80,10 @@ fn traffic_leaves_each_range_when_it_is_too_old() {
     record(&mut history, sample([1]), 2);
     let mut at = |after_s| {
         record(&mut history, sample([]), after_s);
-        let kept = (group(&history).edges().count(), group(&history).agents().len());
+        let kept = (
+            group(&history).edges().count(),
+            group(&history).agents().len(),
+        );
         (HistoryRange::ALL.map(|range| opened(&history, range)), kept)
     };
     assert_eq!(at(10), ([1, 1, 1], (1, 1)));
@@ -76,12 +98,18 @@ fn agent_churn_is_bounded_and_keeps_the_total() {
     let mut history = TrafficHistory::default();
     (1..=200).for_each(|number| record(&mut history, sample([1, number + 1]), number * 10));
     let agents = group(&history).agents();
-    assert_eq!((agents.len(), opened(&history, HistoryRange::Day)), (MAX_AGENT_SERIES, 400));
+    assert_eq!(
+        (agents.len(), opened(&history, HistoryRange::Day)),
+        (MAX_AGENT_SERIES, 400)
+    );
     assert!(agents.contains_key(&test_agent_id(1)) && agents.contains_key(&test_agent_id(201)));
 
     record(&mut history, sample(1..=1_000), 3_000);
     assert_eq!(
-        (group(&history).agents().len(), group(&history).edges().count()),
+        (
+            group(&history).agents().len(),
+            group(&history).edges().count()
+        ),
         (MAX_AGENT_SERIES, MAX_EDGES)
     );
     assert_eq!(group(&history).current().sessions, 3_000);
@@ -92,7 +120,16 @@ fn deleted_group_is_dropped_even_if_its_sessions_are_still_ending() {
     let mut history = TrafficHistory::default();
     let kept = GroupId::from_random(77);
     let mut both = sample([1]);
-    both.edge(kept, EdgeKey { agent: None, resource: name("db") }).counts.traffic.opened = 5;
+    both.edge(
+        kept,
+        EdgeKey {
+            agent: None,
+            resource: name("db"),
+        },
+    )
+    .counts
+    .traffic
+    .opened = 5;
     let opened_in_all_groups = |history: &TrafficHistory| {
         HistoryRange::ALL.map(|range| {
             let timeline = history.timeline(range);
@@ -111,7 +148,9 @@ fn deleted_group_is_dropped_even_if_its_sessions_are_still_ending() {
 #[test]
 fn history_survives_a_small_clock_correction_and_restarts_after_a_large_one() {
     let mut history = TrafficHistory::default();
-    [1_000, 990].into_iter().for_each(|after_s| record(&mut history, sample([1]), after_s));
+    [1_000, 990]
+        .into_iter()
+        .for_each(|after_s| record(&mut history, sample([1]), after_s));
     assert_eq!(opened(&history, HistoryRange::Hour), 2);
     record(&mut history, sample([1]), 100);
     assert_eq!(opened(&history, HistoryRange::Hour), 1);
@@ -134,13 +173,23 @@ fn rejected_callers_cannot_displace_failed_sessions() {
         let mut sample = TrafficSample::default();
         sample.add_failure(test_group_id(), failure(FailureSource::Session, "db"));
         (0..100).for_each(|n| {
-            sample.add_failure(test_group_id(), failure(FailureSource::Caller, &format!("r{n}")))
+            sample.add_failure(
+                test_group_id(),
+                failure(FailureSource::Caller, &format!("r{n}")),
+            )
         });
         record(&mut history, sample, after_s);
     }
     let failures = group(&history).failures();
-    let first = (failures[0].source, failures[0].count, failures[0].message.len());
-    assert_eq!((failures.len(), first), (16, (FailureSource::Session, 2, 300)));
+    let first = (
+        failures[0].source,
+        failures[0].count,
+        failures[0].message.len(),
+    );
+    assert_eq!(
+        (failures.len(), first),
+        (16, (FailureSource::Session, 2, 300))
+    );
     record(&mut history, sample([]), 902);
     assert!(group(&history).failures().is_empty());
 }
@@ -153,24 +202,46 @@ fn markers_record_changes_but_not_the_state_at_startup() {
     let mut history = TrafficHistory::default();
     let mut now_ms = 0;
     let mut observe = |statuses: &[MemberStatus], revision, leader, quorum| {
-        let agents = [a, b, c].into_iter().zip(statuses.iter().copied()).collect();
+        let agents = [a, b, c]
+            .into_iter()
+            .zip(statuses.iter().copied())
+            .collect();
         now_ms += 1_000;
-        let state = GroupStateSample { agents, revision: Some(revision), leader, quorum };
+        let state = GroupStateSample {
+            agents,
+            revision: Some(revision),
+            leader,
+            quorum,
+        };
         history.observe_group(test_group_id(), &state, now_ms);
         assert!(group(&history).markers().count() <= 64);
-        let new = group(&history).markers().filter(|marker| marker.time_ms == now_ms);
+        let new = group(&history)
+            .markers()
+            .filter(|marker| marker.time_ms == now_ms);
         new.map(|marker| marker.change).collect::<Vec<_>>()
     };
     assert_eq!(observe(&[NoResponse, NoResponse], 1, None, false), []);
     assert_eq!(observe(&[Active, Degraded], 1, Some(a), true), []);
-    assert_eq!(observe(&[Active, Draining, Active], 1, Some(a), true), [AgentOnline(c), AgentDrained(b)]);
-    assert_eq!(observe(&[NoResponse, Draining, Active], 1, None, false), [QuorumLost, AgentOffline(a)]);
+    assert_eq!(
+        observe(&[Active, Draining, Active], 1, Some(a), true),
+        [AgentOnline(c), AgentDrained(b)]
+    );
+    assert_eq!(
+        observe(&[NoResponse, Draining, Active], 1, None, false),
+        [QuorumLost, AgentOffline(a)]
+    );
     assert_eq!(
         observe(&[NoResponse, Draining, Active], 1, Some(b), true),
         [QuorumRestored, LeaderChanged(b)]
     );
-    assert_eq!(observe(&[Active; 3], 1, Some(b), true), [AgentResumed(b), AgentOnline(a)]);
+    assert_eq!(
+        observe(&[Active; 3], 1, Some(b), true),
+        [AgentResumed(b), AgentOnline(a)]
+    );
     for revision in 2..100 {
-        assert_eq!(observe(&[Active; 3], revision, Some(b), true), [ConfigChanged(revision)]);
+        assert_eq!(
+            observe(&[Active; 3], revision, Some(b), true),
+            [ConfigChanged(revision)]
+        );
     }
 }

@@ -39,7 +39,9 @@ pub(super) async fn send_busy_targets(
             .unwrap_or_default();
         let entries = targets.len() + group.map_or(0, |group| group.members.len());
         if sent.as_ref() != Some(&targets) {
-            let request = UpdateBusyTargetsRequest { targets: targets.clone() };
+            let request = UpdateBusyTargetsRequest {
+                targets: targets.clone(),
+            };
             let result = timeout(UPDATE_TIMEOUT, client.update_busy_targets(request)).await;
             sent = matches!(result, Ok(Ok(_))).then_some(targets);
             if sent.is_none() {
@@ -57,17 +59,33 @@ pub(super) async fn send_busy_targets(
 /// Returns the busy targets that connected agents other than `receiver` report. An agent speaks only for the
 /// resources that select it, and only while it has a session. If there may be other gateways, this one cannot
 /// check the latter.
-fn busy_elsewhere(group: &GroupObservation, receiver: AgentId, has_peer_gateways: bool) -> Vec<BusyTarget> {
+fn busy_elsewhere(
+    group: &GroupObservation,
+    receiver: AgentId,
+    has_peer_gateways: bool,
+) -> Vec<BusyTarget> {
     // The list is part of the group's config, which an agent must not see before it has joined.
-    let Some(view) = group.view.as_ref().filter(|view| view.members.contains_key(&receiver)) else {
+    let Some(view) = group
+        .view
+        .as_ref()
+        .filter(|view| view.members.contains_key(&receiver))
+    else {
         return Vec::new();
     };
     let mut merged = BTreeMap::<_, bool>::new();
     for (id, agent) in group.members.iter().filter(|(id, agent)| {
         **id != receiver && !agent.tunnels.is_empty() && (agent.sessions > 0 || has_peer_gateways)
     }) {
-        for busy in agent.snapshot.iter().flat_map(|own| &own.self_report.busy_targets) {
-            if busy.resource.parse::<Name>().is_ok_and(|name| view.selects(*id, &name)) {
+        for busy in agent
+            .snapshot
+            .iter()
+            .flat_map(|own| &own.self_report.busy_targets)
+        {
+            if busy
+                .resource
+                .parse::<Name>()
+                .is_ok_and(|name| view.selects(*id, &name))
+            {
                 *merged.entry((&busy.resource, &busy.target)).or_default() |= busy.full;
             }
         }

@@ -34,24 +34,41 @@ pub(super) fn build_trust_update(
     let mut revoked = Vec::new();
     let mut recheck_after = None::<u64>;
     for agent in agents {
-        let Some(revoked_s) = agent.revoked_s() else { continue };
-        let announce_s = if has_quorum { revoked_s + REVOCATION_DELAY_S } else { revoked_s };
+        let Some(revoked_s) = agent.revoked_s() else {
+            continue;
+        };
+        let announce_s = if has_quorum {
+            revoked_s + REVOCATION_DELAY_S
+        } else {
+            revoked_s
+        };
         if announce_s > now_s {
             let wait = announce_s - now_s;
-            recheck_after = Some(recheck_after.map_or(wait, |recheck_after| recheck_after.min(wait)));
+            recheck_after =
+                Some(recheck_after.map_or(wait, |recheck_after| recheck_after.min(wait)));
         } else if is_permanently_listed(agent) || agent.not_after_s + MAX_CLOCK_SKEW_S > now_s {
             revoked.push(agent);
         }
     }
     // List current members first, then the latest revocations. Anyone with a registration token could fill
     // the list by enrolling agents that then get revoked.
-    let is_member = |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
+    let is_member =
+        |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
     revoked.sort_by_key(|agent| {
-        (!is_member(agent), agent.is_swept(), std::cmp::Reverse(agent.revoked_s()), agent.id)
+        (
+            !is_member(agent),
+            agent.is_swept(),
+            std::cmp::Reverse(agent.revoked_s()),
+            agent.id,
+        )
     });
     let update = UpdateTrustRequest {
         revocation_proofs: Vec::new(),
-        revoked: revoked.iter().take(MAX_REVOKED).map(|agent| agent.id.to_string()).collect(),
+        revoked: revoked
+            .iter()
+            .take(MAX_REVOKED)
+            .map(|agent| agent.id.to_string())
+            .collect(),
         epoch: settled.epoch,
         voters: settled.voters.iter().map(ToString::to_string).collect(),
         signers: signer.iter().map(|key| key.to_vec().into()).collect(),
@@ -81,11 +98,18 @@ mod tests {
 
     fn agent_record(number: u64, revoked_s: Option<u64>, not_after_s: u64) -> AgentRecord {
         let state = revoked_s.map_or(AgentState::Enrolled, |at_s| AgentState::Swept { at_s });
-        AgentRecord { state, not_after_s, ..test_agent_record(test_agent_id(number)) }
+        AgentRecord {
+            state,
+            not_after_s,
+            ..test_agent_record(test_agent_id(number))
+        }
     }
 
     fn ids(numbers: &[u64]) -> Vec<String> {
-        numbers.iter().map(|number| test_agent_id(*number).to_string()).collect()
+        numbers
+            .iter()
+            .map(|number| test_agent_id(*number).to_string())
+            .collect()
     }
 
     #[test]
@@ -99,19 +123,37 @@ mod tests {
         ];
         let mut view = group_at(1, &[1, 5], &[]).table();
         view.quorum = false;
-        let known = VoterSet { epoch: 1, applied: 7, voters: [test_agent_id(1), test_agent_id(5)].into() };
-        let (request, recheck_after) = build_trust_update(&agents, Some(&view), &known, Some([7; 32]), NOW_S);
+        let known = VoterSet {
+            epoch: 1,
+            applied: 7,
+            voters: [test_agent_id(1), test_agent_id(5)].into(),
+        };
+        let (request, recheck_after) =
+            build_trust_update(&agents, Some(&view), &known, Some([7; 32]), NOW_S);
         assert_eq!((request.revoked, recheck_after), (ids(&[5, 4, 2]), None));
-        assert_eq!((request.epoch, request.voters.len(), request.signers.len()), (1, 2, 1));
+        assert_eq!(
+            (request.epoch, request.voters.len(), request.signers.len()),
+            (1, 2, 1)
+        );
         let (request, _) = build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S);
-        assert_eq!((request.revoked, request.epoch, request.voters.len()), (ids(&[4, 5, 2]), 0, 0));
+        assert_eq!(
+            (request.revoked, request.epoch, request.voters.len()),
+            (ids(&[4, 5, 2]), 0, 0)
+        );
     }
 
     #[test]
     fn admins_revocation_outlives_the_certificate() {
-        let agents =
-            [AgentRecord { state: AgentState::Revoked { at_s: 1 }, ..test_agent_record(test_agent_id(1)) }];
-        assert_eq!(build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S).0.revoked, ids(&[1]));
+        let agents = [AgentRecord {
+            state: AgentState::Revoked { at_s: 1 },
+            ..test_agent_record(test_agent_id(1))
+        }];
+        assert_eq!(
+            build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S)
+                .0
+                .revoked,
+            ids(&[1])
+        );
     }
 
     #[test]
@@ -119,14 +161,18 @@ mod tests {
         let agents = [agent_record(2, Some(NOW_S), NOW_S)];
         let mut view = group_at(1, &[1, 2], &[]).table();
         let known = VoterSet::default();
-        let update =
-            |view: &RoutingTable, now_s| build_trust_update(&agents, Some(view), &known, None, now_s);
+        let update = |view: &RoutingTable, now_s| {
+            build_trust_update(&agents, Some(view), &known, None, now_s)
+        };
         let (request, recheck_after) = update(&view, NOW_S);
         assert_eq!(
             (request.revoked, recheck_after),
             (Vec::new(), Some(Duration::from_secs(REVOCATION_DELAY_S)))
         );
-        assert_eq!(update(&view, NOW_S + REVOCATION_DELAY_S).0.revoked, ids(&[2]));
+        assert_eq!(
+            update(&view, NOW_S + REVOCATION_DELAY_S).0.revoked,
+            ids(&[2])
+        );
         view.quorum = false;
         assert_eq!(update(&view, NOW_S).0.revoked, ids(&[2]), "at once");
     }

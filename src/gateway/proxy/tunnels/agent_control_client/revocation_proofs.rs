@@ -19,15 +19,25 @@ use crate::{
 /// Signs the latest revocations among `revoked`. Reuses the `earlier` result, because anyone with a
 /// registration token can cause revocations, and each one updates every tunnel of the group.
 pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord], earlier: &[Bytes]) -> Vec<Bytes> {
-    let Some(key) = registry.revocation_signer() else { return Vec::new() };
-    let mut listed: Vec<_> = revoked.iter().filter(|agent| is_permanently_listed(agent)).collect();
+    let Some(key) = registry.revocation_signer() else {
+        return Vec::new();
+    };
+    let mut listed: Vec<_> = revoked
+        .iter()
+        .filter(|agent| is_permanently_listed(agent))
+        .collect();
     listed.sort_by_key(|agent| Reverse(agent.revoked_s()));
-    let earlier: BTreeMap<AgentId, &Bytes> =
-        earlier.iter().filter_map(|proof| Some((claimed_agent(proof)?, proof))).collect();
-    let proofs = listed.iter().take(MAX_REVOKED).map(|agent| match earlier.get(&agent.id) {
-        Some(proof) => Bytes::clone(proof),
-        None => key.sign_revocation(agent.group, agent.id).into(),
-    });
+    let earlier: BTreeMap<AgentId, &Bytes> = earlier
+        .iter()
+        .filter_map(|proof| Some((claimed_agent(proof)?, proof)))
+        .collect();
+    let proofs = listed
+        .iter()
+        .take(MAX_REVOKED)
+        .map(|agent| match earlier.get(&agent.id) {
+            Some(proof) => Bytes::clone(proof),
+            None => key.sign_revocation(agent.group, agent.id).into(),
+        });
     proofs.collect()
 }
 
@@ -37,7 +47,9 @@ pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, 
         if claimed_agent(proof).is_some_and(|agent| registry.is_revoked(agent)) {
             continue;
         }
-        let Some(agent) = registry.revocation_signer().and_then(|key| key.verify_revocation(group, proof))
+        let Some(agent) = registry
+            .revocation_signer()
+            .and_then(|key| key.verify_revocation(group, proof))
         else {
             return warn!(%group, "agent sent an invalid proof of revocation");
         };
@@ -46,8 +58,11 @@ pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, 
         match saved {
             Ok(Some(record)) => {
                 let tracker = IdentityTracker::new(registry.clone(), store.clone());
-                let detail = "revoked the agent again, because the store had forgotten its revocation";
-                tracker.report(IdentityEvent::RevocationRelearned, &record, detail).await;
+                let detail =
+                    "revoked the agent again, because the store had forgotten its revocation";
+                tracker
+                    .report(IdentityEvent::RevocationRelearned, &record, detail)
+                    .await;
             }
             Ok(None) => {}
             Err(error) => {
@@ -58,14 +73,28 @@ pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, 
 }
 
 /// Returns the agent's record, unless the store already had the revocation.
-async fn save_revocation(store: &Store, group: GroupId, id: AgentId) -> Result<Option<AgentRecord>> {
+async fn save_revocation(
+    store: &Store,
+    group: GroupId,
+    id: AgentId,
+) -> Result<Option<AgentRecord>> {
     // The store may have forgotten the agent too. Without a record, it would be adopted when it connects.
     if let Ok(name) = "unknown".parse::<Name>() {
-        let agent =
-            ForgottenAgent { id, group, name, key_hash: [0; 32], ephemeral: false, allow_relay: false };
+        let agent = ForgottenAgent {
+            id,
+            group,
+            name,
+            key_hash: [0; 32],
+            ephemeral: false,
+            allow_relay: false,
+        };
         store.agents().adopt(&agent, now_s()).await?;
     }
-    match store.agents().revoke_automatically(id, false, now_s()).await? {
+    match store
+        .agents()
+        .revoke_automatically(id, false, now_s())
+        .await?
+    {
         true => store.agents().get(id).await,
         false => Ok(None),
     }

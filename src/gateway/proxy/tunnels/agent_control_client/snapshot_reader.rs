@@ -55,18 +55,39 @@ impl SnapshotReader {
         let mut request = Request::new(Body::new(Full::new(Bytes::from_static(&[0; HEADER_LEN]))));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static("/warren.v1.Control/Watch");
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
-        let body = channel.oneshot(request).await?.into_body().into_data_stream().map_err(io::Error::other);
-        let framing = SnapshotFraming { registry: registry.clone(), group, reserved: None };
-        Ok(Self(FramedRead::new(StreamReader::new(body), framing).fuse().boxed()))
+        request
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        request
+            .headers_mut()
+            .insert(TE, HeaderValue::from_static("trailers"));
+        let body = channel
+            .oneshot(request)
+            .await?
+            .into_body()
+            .into_data_stream()
+            .map_err(io::Error::other);
+        let framing = SnapshotFraming {
+            registry: registry.clone(),
+            group,
+            reserved: None,
+        };
+        Ok(Self(
+            FramedRead::new(StreamReader::new(body), framing)
+                .fuse()
+                .boxed(),
+        ))
     }
 
     /// Waits for a snapshot, and skips those that a queued one has replaced. Returns `None` once the stream has ended.
     pub(super) async fn read_latest(&mut self) -> Result<Option<RawSnapshot>, ControlError> {
-        let Some(mut latest) = self.0.try_next().await? else { return Ok(None) };
+        let Some(mut latest) = self.0.try_next().await? else {
+            return Ok(None);
+        };
         for _ in 0..MAX_SKIPPED {
-            let Some(newer) = self.0.next().now_or_never().flatten() else { break };
+            let Some(newer) = self.0.next().now_or_never().flatten() else {
+                break;
+            };
             latest = newer?;
         }
         Ok(Some(latest))
@@ -78,14 +99,22 @@ impl Decoder for SnapshotFraming {
     type Error = ControlError;
 
     fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<RawSnapshot>, ControlError> {
-        let Some(&[_, a, b, c, d]) = buffer.first_chunk() else { return Ok(None) };
+        let Some(&[_, a, b, c, d]) = buffer.first_chunk() else {
+            return Ok(None);
+        };
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
         if len > MAX_AGENT_MESSAGE_BYTES {
-            return Err(ConvertError::TooLong { what: "a snapshot", max: MAX_AGENT_MESSAGE_BYTES }.into());
+            return Err(ConvertError::TooLong {
+                what: "a snapshot",
+                max: MAX_AGENT_MESSAGE_BYTES,
+            }
+            .into());
         }
         let reserved = match self.reserved.take() {
             Some(reserved) => reserved,
-            None => self.registry.reserve_report_bytes(self.group, len.saturating_sub(FREE_BYTES) as u64)?,
+            None => self
+                .registry
+                .reserve_report_bytes(self.group, len.saturating_sub(FREE_BYTES) as u64)?,
         };
         let end = HEADER_LEN + len;
         if buffer.len() < end {
@@ -94,7 +123,9 @@ impl Decoder for SnapshotFraming {
         }
         // Start a new buffer, so that a large snapshot's memory is freed along with it.
         let rest = BytesMut::from(&buffer[end..]);
-        let bytes = std::mem::replace(buffer, rest).freeze().slice(HEADER_LEN..end);
+        let bytes = std::mem::replace(buffer, rest)
+            .freeze()
+            .slice(HEADER_LEN..end);
         Ok(Some(RawSnapshot { bytes, reserved }))
     }
 }
@@ -108,7 +139,9 @@ mod tests {
     #[test]
     fn snapshot_counts_toward_the_quota_from_its_header_until_it_is_dropped() {
         let registry = Registry::default();
-        registry.quotas().set_defaults(Quotas([(Quota::ReportBytes, 5)].into()), 1);
+        registry
+            .quotas()
+            .set_defaults(Quotas([(Quota::ReportBytes, 5)].into()), 1);
         let framing = |group| SnapshotFraming {
             registry: registry.clone(),
             group: GroupId::from_random(group),
@@ -119,13 +152,19 @@ mod tests {
         let mut first = framing(1);
         let mut buffer = start();
         assert!(first.decode(&mut buffer).unwrap().is_none());
-        assert!(matches!(framing(1).decode(&mut start()), Err(ControlError::Quota(_))));
+        assert!(matches!(
+            framing(1).decode(&mut start()),
+            Err(ControlError::Quota(_))
+        ));
         assert!(framing(2).decode(&mut start()).is_ok());
         assert!(framing(1).decode(&mut header(FREE_BYTES)).is_ok());
 
         buffer.extend([7; FREE_BYTES + 4]);
         let snapshot = first.decode(&mut buffer).unwrap().unwrap();
-        assert_eq!((&*snapshot.bytes, &*buffer), (&[7; FREE_BYTES + 3][..], &[7][..]));
+        assert_eq!(
+            (&*snapshot.bytes, &*buffer),
+            (&[7; FREE_BYTES + 3][..], &[7][..])
+        );
         assert!(framing(1).decode(&mut start()).is_err());
         drop(snapshot);
         assert!(framing(1).decode(&mut start()).is_ok());

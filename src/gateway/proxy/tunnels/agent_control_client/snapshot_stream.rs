@@ -44,7 +44,10 @@ pub(super) async fn apply_snapshots(
     version_tx: watch::Sender<Option<String>>,
 ) -> Result<(), ControlError> {
     let group = registry.get_or_create_group(tunnel.group);
-    let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: Instant::now() };
+    let mut budget = CpuBudget {
+        remaining: CPU_BURST,
+        updated_at: Instant::now(),
+    };
     let tenant = registry.tenant_report_budget(tunnel.group);
     let mut next = Some(first);
     while let Some(RawSnapshot { bytes, reserved }) = next {
@@ -54,7 +57,11 @@ pub(super) async fn apply_snapshots(
         let is_large = bytes.len() > LARGE_SNAPSHOT_BYTES;
         let work = move || apply(registry, tunnel, bytes);
         // Let other tasks move off this thread during a large snapshot.
-        let applied = if is_large { block_in_place(work) } else { work() };
+        let applied = if is_large {
+            block_in_place(work)
+        } else {
+            work()
+        };
         let spent = thread_cpu_time().saturating_sub(cpu_before);
         tenant_permit.charge(spent);
         group_permit.charge(spent);
@@ -67,7 +74,11 @@ pub(super) async fn apply_snapshots(
     Ok(())
 }
 
-fn apply(registry: &Registry, tunnel: &AgentTunnel, bytes: Bytes) -> Result<Option<String>, ControlError> {
+fn apply(
+    registry: &Registry,
+    tunnel: &AgentTunnel,
+    bytes: Bytes,
+) -> Result<Option<String>, ControlError> {
     let wire = codec::decode(bytes).map_err(|status| ControlError::Decode(status.into()))?;
     let snapshot = snapshot_from_proto(&wire)?;
     if snapshot.member != tunnel.agent {
@@ -76,8 +87,15 @@ fn apply(registry: &Registry, tunnel: &AgentTunnel, bytes: Bytes) -> Result<Opti
     let version = agent_version(&snapshot);
     let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
     let subject = ConditionSubject::Agent(tunnel.agent);
-    registry.health().set_condition(tunnel.group, &subject, ConditionKind::ClockSkew, skew.as_deref());
-    registry.health().set_condition(tunnel.group, &subject, ConditionKind::ReportRejected, None);
+    registry.health().set_condition(
+        tunnel.group,
+        &subject,
+        ConditionKind::ClockSkew,
+        skew.as_deref(),
+    );
+    registry
+        .health()
+        .set_condition(tunnel.group, &subject, ConditionKind::ReportRejected, None);
     registry.apply_snapshot(tunnel, snapshot);
     Ok(version)
 }
@@ -86,8 +104,13 @@ fn apply(registry: &Registry, tunnel: &AgentTunnel, bytes: Bytes) -> Result<Opti
 /// milliseconds, and `agent_ms` is 0 if the agent did not report it.
 fn describe_clock_skew(agent_ms: u64, gateway_ms: u64) -> Option<String> {
     let skew = Duration::from_secs(agent_ms.abs_diff(gateway_ms) / 1_000);
-    let direction = if agent_ms > gateway_ms { "ahead" } else { "behind" };
-    (agent_ms > 0 && skew > MAX_CLOCK_SKEW).then(|| format!("{} {direction}", display_duration(skew)))
+    let direction = if agent_ms > gateway_ms {
+        "ahead"
+    } else {
+        "behind"
+    };
+    (agent_ms > 0 && skew > MAX_CLOCK_SKEW)
+        .then(|| format!("{} {direction}", display_duration(skew)))
 }
 
 /// A token bucket for the CPU time that one agent's snapshots may use.
@@ -111,7 +134,10 @@ impl CpuBudget {
 
 /// Returns the software version that the snapshot's agent reports for itself.
 fn agent_version(snapshot: &Snapshot) -> Option<String> {
-    snapshot.members.get(&snapshot.member).map(|own| own.version.clone())
+    snapshot
+        .members
+        .get(&snapshot.member)
+        .map(|own| own.version.clone())
 }
 
 /// Saves the agent's version when it changes, at most once a minute across all of the agent's tunnels.
@@ -129,13 +155,16 @@ pub(super) async fn persist_agent_version(
         if !has_changed(&version_rx.borrow()) {
             continue;
         }
-        while let Some(wait) =
-            group.report_budget.throttle_store_write(tunnel.agent, tokio::time::Instant::now())
+        while let Some(wait) = group
+            .report_budget
+            .throttle_store_write(tunnel.agent, tokio::time::Instant::now())
         {
             sleep(wait).await;
         }
         // The agent may have reported another version meanwhile.
-        let Some(version) = version_rx.borrow_and_update().clone() else { continue };
+        let Some(version) = version_rx.borrow_and_update().clone() else {
+            continue;
+        };
         match store.agents().set_version(tunnel.agent, &version).await {
             Ok(()) => saved = Some(version),
             Err(error) => {
@@ -157,15 +186,24 @@ mod tests {
     fn only_a_large_clock_difference_is_reported() {
         let skew = |agent_ms| describe_clock_skew(agent_ms, 1_000_000);
         assert_eq!([skew(0), skew(990_000)], [None, None]);
-        assert_eq!([skew(880_000), skew(1_045_000)], [Some("2m behind".into()), Some("45s ahead".into())]);
+        assert_eq!(
+            [skew(880_000), skew(1_045_000)],
+            [Some("2m behind".into()), Some("45s ahead".into())]
+        );
     }
 
     #[test]
     fn cpu_budget_allows_burst_then_a_tenth() {
         let start = Instant::now();
         let ms = Duration::from_millis;
-        let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: start };
-        assert_eq!([ms(100), ms(100)].map(|spent| budget.charge(spent, start)), [ms(0), ms(0)]);
+        let mut budget = CpuBudget {
+            remaining: CPU_BURST,
+            updated_at: start,
+        };
+        assert_eq!(
+            [ms(100), ms(100)].map(|spent| budget.charge(spent, start)),
+            [ms(0), ms(0)]
+        );
         assert_eq!(budget.charge(ms(30), start), ms(300));
         assert_eq!(budget.charge(ms(30), start + ms(300)), ms(300));
         assert_eq!(budget.charge(ms(300), start + ms(3_600_000)), ms(1_000));
@@ -176,7 +214,11 @@ mod tests {
             now += ms(7) + budget.charge(ms(7), now + ms(7));
             busy += ms(7);
         }
-        assert!(busy <= (now - start) / CPU_SHARE_DIVISOR + CPU_BURST, "{busy:?} of {:?}", now - start);
+        assert!(
+            busy <= (now - start) / CPU_SHARE_DIVISOR + CPU_BURST,
+            "{busy:?} of {:?}",
+            now - start
+        );
     }
 
     #[tokio::test]
@@ -188,7 +230,15 @@ mod tests {
         let member = connect_agent(&registry, 1, echo_handler).await;
         let group = registry.get_or_create_group(member.tunnel.group);
         let (facts_tx, facts_rx) = watch::channel(None);
-        let saved = async || store.agents().get(test_agent_id(1)).await.unwrap().unwrap().version;
+        let saved = async || {
+            store
+                .agents()
+                .get(test_agent_id(1))
+                .await
+                .unwrap()
+                .unwrap()
+                .version
+        };
         let work = async {
             for version in ["1", "2", "3"] {
                 let mut report = group_at(1, &[1], &[]);
@@ -197,7 +247,11 @@ mod tests {
                 while saved().await.is_empty() {}
                 // These writes give the next version time to be saved, if it were not rate-limited.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {
-                    store.agents().set_peer_address(test_agent_id(1), address).await.unwrap();
+                    store
+                        .agents()
+                        .set_peer_address(test_agent_id(1), address)
+                        .await
+                        .unwrap();
                 }
             }
         };
@@ -207,7 +261,10 @@ mod tests {
         }
         assert_eq!(saved().await, "1");
         assert!(
-            group.report_budget.throttle_store_write(test_agent_id(1), tokio::time::Instant::now()).is_some()
+            group
+                .report_budget
+                .throttle_store_write(test_agent_id(1), tokio::time::Instant::now())
+                .is_some()
         );
     }
 }

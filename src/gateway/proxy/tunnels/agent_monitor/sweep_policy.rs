@@ -80,8 +80,8 @@ pub(super) fn sweep_reason(
     let witnessed = |other: &OnlineAgent<'_>| other.online_for.min(offline.offline_for);
     let is_replacement = |other: &&OnlineAgent<'_>| {
         let is_newer = other.agent.ephemeral && other.agent.enrolled_s >= offline.agent.enrolled_s;
-        let took_its_name =
-            other.agent.name == offline.agent.name && other.online_for <= offline.offline_for + MAX_OVERLAP;
+        let took_its_name = other.agent.name == offline.agent.name
+            && other.online_for <= offline.offline_for + MAX_OVERLAP;
         is_newer
             && other.is_trusted_about(offline.agent)
             && (took_its_name || !other.is_member)
@@ -124,38 +124,97 @@ mod tests {
             has_exited: false,
             is_reachable: false,
         };
-        let member = |agent, online_s| OnlineAgent { agent, online_for: seconds(online_s), is_member: true };
-        let waiting = |agent, online_s| OnlineAgent { is_member: false, ..member(agent, online_s) };
+        let member = |agent, online_s| OnlineAgent {
+            agent,
+            online_for: seconds(online_s),
+            is_member: true,
+        };
+        let waiting = |agent, online_s| OnlineAgent {
+            is_member: false,
+            ..member(agent, online_s)
+        };
         let replaced = Some(SweepReason::ReplacedBy(test_agent_id(3)));
         let cases = [
             ("namesake", lost(12), member(&namesake, 10), replaced),
             ("it may still redial", lost(12), member(&namesake, 9), None),
-            ("it has exited", OfflineAgent { has_exited: true, ..lost(3) }, member(&namesake, 3), replaced),
+            (
+                "it has exited",
+                OfflineAgent {
+                    has_exited: true,
+                    ..lost(3)
+                },
+                member(&namesake, 3),
+                replaced,
+            ),
             (
                 "peers reach it",
-                OfflineAgent { is_reachable: true, ..lost(999) },
+                OfflineAgent {
+                    is_reachable: true,
+                    ..lost(999)
+                },
                 waiting(&namesake, 999),
                 None,
             ),
-            ("a newcomer cannot join", lost(12), waiting(&other, 10), replaced),
+            (
+                "a newcomer cannot join",
+                lost(12),
+                waiting(&other, 10),
+                replaced,
+            ),
             ("a newcomer has joined", lost(12), member(&other, 10), None),
-            ("timeout", lost(300), member(&other, 900), Some(SweepReason::OfflineFor(seconds(300)))),
-            ("the site was offline", lost(9_999), member(&other, 299), None),
-            ("it is backing off", lost(9_999), waiting(&namesake, 44), None),
-            ("it had time to redial", lost(9_999), waiting(&namesake, 45), replaced),
+            (
+                "timeout",
+                lost(300),
+                member(&other, 900),
+                Some(SweepReason::OfflineFor(seconds(300))),
+            ),
+            (
+                "the site was offline",
+                lost(9_999),
+                member(&other, 299),
+                None,
+            ),
+            (
+                "it is backing off",
+                lost(9_999),
+                waiting(&namesake, 44),
+                None,
+            ),
+            (
+                "it had time to redial",
+                lost(9_999),
+                waiting(&namesake, 45),
+                replaced,
+            ),
             (
                 "gateway restart",
-                OfflineAgent { was_seen_leaving: false, ..lost(12) },
+                OfflineAgent {
+                    was_seen_leaving: false,
+                    ..lost(12)
+                },
                 waiting(&other, 12),
                 None,
             ),
             ("sibling", lost(12), member(&namesake, 900), None),
             ("older namesake", lost(12), member(&elder, 12), None),
-            ("stolen ordinary token", lost(9_999), waiting(&durable, 9_999), None),
+            (
+                "stolen ordinary token",
+                lost(9_999),
+                waiting(&durable, 9_999),
+                None,
+            ),
         ];
         for (case, offline, online, expected) in cases {
-            assert_eq!(sweep_reason(&offline, &[online], seconds(300)), expected, "{case}");
+            assert_eq!(
+                sweep_reason(&offline, &[online], seconds(300)),
+                expected,
+                "{case}"
+            );
         }
-        assert_eq!(sweep_reason(&lost(9_999), &[], seconds(300)), None, "nobody is online");
+        assert_eq!(
+            sweep_reason(&lost(9_999), &[], seconds(300)),
+            None,
+            "nobody is online"
+        );
     }
 }

@@ -68,21 +68,41 @@ pub(super) fn classify_identity(
     now_s: u64,
 ) -> IdentityDecision {
     let history = &agent.history;
-    let boot_id = presented.instance.as_ref().map_or(history.boot_id, |instance| instance.boot_id);
-    let serial = presented.serial.as_deref().filter(|serial| serial_sequence(serial).is_some());
+    let boot_id = presented
+        .instance
+        .as_ref()
+        .map_or(history.boot_id, |instance| instance.boot_id);
+    let serial = presented
+        .serial
+        .as_deref()
+        .filter(|serial| serial_sequence(serial).is_some());
     let is_same_process = boot_id == history.boot_id;
     // The nearest known ancestor decides which line a process belongs to.
     let known_ancestor = presented.instance.as_ref().and_then(|instance| {
-        let mut line = [instance.boot_id].into_iter().chain(instance.ancestors.iter().copied());
+        let mut line = [instance.boot_id]
+            .into_iter()
+            .chain(instance.ancestors.iter().copied());
         line.find(|id| *id != 0 && [history.boot_id, history.other_boot_id].contains(id))
     });
     let is_other_copy = known_ancestor.is_some_and(|id| id != history.boot_id)
         || serial == Some(history.other_serial.as_str());
     let is_continuation = history.boot_id == 0
-        || presented.instance.as_ref().is_none_or(|instance| instance.may_descend_from(history.boot_id));
-    let unless_incumbent =
-        |access| if presented.incumbent.is_some() { IdentityAccess::Refused } else { access };
-    let unchanged = |access| IdentityDecision { access, record: agent.clone(), anomaly: None };
+        || presented
+            .instance
+            .as_ref()
+            .is_none_or(|instance| instance.may_descend_from(history.boot_id));
+    let unless_incumbent = |access| {
+        if presented.incumbent.is_some() {
+            IdentityAccess::Refused
+        } else {
+            access
+        }
+    };
+    let unchanged = |access| IdentityDecision {
+        access,
+        record: agent.clone(),
+        anomaly: None,
+    };
 
     let has_outlived_successor = presented.is_established && boot_id == history.previous_boot_id;
 
@@ -91,9 +111,15 @@ pub(super) fn classify_identity(
         // A process whose ancestor is still running is a copy of it.
         let is_senior_running = presented.incumbent.is_some_and(|incumbent| {
             incumbent == history.boot_id
-                || presented.instance.as_ref().is_some_and(|instance| instance.descends_from(incumbent))
+                || presented
+                    .instance
+                    .as_ref()
+                    .is_some_and(|instance| instance.descends_from(incumbent))
         });
-        let access = if !is_other_copy && !is_senior_running && (is_continuation || has_outlived_successor) {
+        let access = if !is_other_copy
+            && !is_senior_running
+            && (is_continuation || has_outlived_successor)
+        {
             if has_outlived_successor {
                 record.history.other_boot_id = history.boot_id;
             }
@@ -105,7 +131,11 @@ pub(super) fn classify_identity(
             IdentityAccess::Secondary
         };
         set_certificate(&mut record, serial, now_s);
-        return IdentityDecision { access, record, anomaly: None };
+        return IdentityDecision {
+            access,
+            record,
+            anomaly: None,
+        };
     }
     let is_delayed = boot_id < history.boot_id && now_s < history.boot_s + PREVIOUS_PROCESS_GRACE_S;
     if is_delayed && !presented.is_established {
@@ -137,8 +167,8 @@ pub(super) fn classify_identity(
             anomaly: Some(IdentityAnomaly::Cloned),
         };
     }
-    let has_older_certificate =
-        serial.is_some_and(|serial| serial_sequence(serial) < serial_sequence(&agent.last_credential));
+    let has_older_certificate = serial
+        .is_some_and(|serial| serial_sequence(serial) < serial_sequence(&agent.last_credential));
     if has_older_certificate
         && is_same_process
         && now_s < agent.last_credential_s + PREVIOUS_CERTIFICATE_GRACE_S
@@ -151,7 +181,10 @@ pub(super) fn classify_identity(
         record.history.other_boot_id = history.boot_id;
     }
     if has_older_certificate {
-        record.history.other_serial.clone_from(&agent.last_credential);
+        record
+            .history
+            .other_serial
+            .clone_from(&agent.last_credential);
     }
     let anomaly = (has_older_process || has_older_certificate).then_some(IdentityAnomaly::Restored);
     if anomaly.is_some() {
@@ -159,7 +192,11 @@ pub(super) fn classify_identity(
     }
     set_process(&mut record, boot_id, now_s);
     set_certificate(&mut record, serial, now_s);
-    IdentityDecision { access: IdentityAccess::Holder, record, anomaly }
+    IdentityDecision {
+        access: IdentityAccess::Holder,
+        record,
+        anomaly,
+    }
 }
 
 fn set_process(record: &mut AgentRecord, boot_id: u64, now_s: u64) {
@@ -192,7 +229,10 @@ mod tests {
 
     /// A request from the process `line[0]`, whose ancestors follow, with the certificate number `sequence`.
     fn request(line: &[u64], sequence: u64) -> PresentedIdentity {
-        let instance = Some(AgentInstance { boot_id: line[0], ancestors: line[1..].to_vec() });
+        let instance = Some(AgentInstance {
+            boot_id: line[0],
+            ancestors: line[1..].to_vec(),
+        });
         PresentedIdentity {
             instance,
             serial: Some(format!("40{sequence:014x}{:016x}", 0)),
@@ -201,31 +241,52 @@ mod tests {
     }
 
     fn beside(incumbent: u64, presented: PresentedIdentity) -> PresentedIdentity {
-        PresentedIdentity { incumbent: Some(incumbent), ..presented }
+        PresentedIdentity {
+            incumbent: Some(incumbent),
+            ..presented
+        }
     }
 
     fn while_holder_online(presented: PresentedIdentity) -> PresentedIdentity {
-        PresentedIdentity { is_holder_online: true, ..presented }
+        PresentedIdentity {
+            is_holder_online: true,
+            ..presented
+        }
     }
 
     fn established(boot_id: u64) -> PresentedIdentity {
-        PresentedIdentity { serial: None, is_established: true, ..request(&[boot_id], 0) }
+        PresentedIdentity {
+            serial: None,
+            is_established: true,
+            ..request(&[boot_id], 0)
+        }
     }
 
     /// Plays requests that are `interval_s` apart, starting with a new agent's process 1 and certificate 1.
     #[track_caller]
-    fn play(interval_s: u64, steps: &[(PresentedIdentity, IdentityAccess, Option<IdentityAnomaly>)]) {
-        let mut agent = classify_identity(&test_agent_record(test_agent_id(1)), &request(&[1], 1), 0).record;
+    fn play(
+        interval_s: u64,
+        steps: &[(PresentedIdentity, IdentityAccess, Option<IdentityAnomaly>)],
+    ) {
+        let mut agent =
+            classify_identity(&test_agent_record(test_agent_id(1)), &request(&[1], 1), 0).record;
         for (step, (presented, access, anomaly)) in (1..).zip(steps) {
             let decision = classify_identity(&agent, presented, HOUR_S + step * interval_s);
-            assert_eq!((decision.access, decision.anomaly), (*access, *anomaly), "step {step}: {agent:?}");
+            assert_eq!(
+                (decision.access, decision.anomaly),
+                (*access, *anomaly),
+                "step {step}: {agent:?}"
+            );
             agent = decision.record;
         }
     }
 
     #[test]
     fn restarts_and_renewals_that_the_store_missed_are_accepted() {
-        let steps = [(request(&[4, 3, 2, 1], 9), Holder, None), (established(7), Holder, None)];
+        let steps = [
+            (request(&[4, 3, 2, 1], 9), Holder, None),
+            (established(7), Holder, None),
+        ];
         play(HOUR_S, &steps);
     }
 
@@ -328,17 +389,28 @@ mod tests {
                     2 => store_backup = agent.clone(),
                     3 => agent = store_backup.clone(),
                     // A copy runs while the original is cut off.
-                    4 => agent = classify_identity(&agent, &request(&start(&line), 1), now_s).record,
+                    4 => {
+                        agent = classify_identity(&agent, &request(&start(&line), 1), now_s).record
+                    }
                     _ => {
-                        let copy =
-                            classify_identity(&agent, &beside(line[0], request(&start(&line), 1)), now_s);
+                        let copy = classify_identity(
+                            &agent,
+                            &beside(line[0], request(&start(&line), 1)),
+                            now_s,
+                        );
                         assert_eq!(copy.access, Refused, "{sequence}, step {step}: {agent:?}");
-                        assert!(copy.record.cloned_s.is_some(), "{sequence}, step {step}: {agent:?}");
+                        assert!(
+                            copy.record.cloned_s.is_some(),
+                            "{sequence}, step {step}: {agent:?}"
+                        );
                         agent = copy.record;
                     }
                 }
                 let decision = classify_identity(&agent, &request(&line, 1), now_s);
-                assert_ne!(decision.access, Refused, "{sequence}, step {step}: {agent:?}");
+                assert_ne!(
+                    decision.access, Refused,
+                    "{sequence}, step {step}: {agent:?}"
+                );
                 agent = decision.record;
             }
         }

@@ -9,8 +9,8 @@ use warren_core::id::{CallerId, GroupId, Name};
 
 use super::{caller_from_row, delete_row, encode_grants, fetch, insert, revocations};
 use crate::{
-    CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome,
-    QUARANTINE_S, Result, Revocation, StoreError,
+    CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord,
+    PortSaveOutcome, QUARANTINE_S, Result, Revocation, StoreError,
     clock::now_ms,
     db::{Database, DbRow, Statement, Transaction, not_found, sql},
 };
@@ -64,7 +64,9 @@ impl DedicatedPortRepository<'_> {
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a database error.
     pub async fn delete_caller(self, id: CallerId) -> Result<Vec<PortRecord>> {
         let mut tx = self.db.begin("delete a caller").await?;
-        let caller = fetch(&mut tx, id).await?.ok_or_else(|| not_found("caller", id));
+        let caller = fetch(&mut tx, id)
+            .await?
+            .ok_or_else(|| not_found("caller", id));
         let (mut tx, caller) = tx.continue_if_ok(caller).await?;
         let released = delete_row(&mut tx, id).await?.unwrap_or_default();
         revocations::record(&mut tx, Revocation::of_caller(&caller, None, now_ms())).await?;
@@ -77,14 +79,22 @@ impl DedicatedPortRepository<'_> {
         let op = "release expired dedicated ports";
         let mut tx = self.db.begin(op).await?;
         let now = tx.unix_time_sql();
-        let query =
-            format!("DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= {now} - $1");
+        let query = format!(
+            "DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= {now} - $1"
+        );
         let deleted = sql(op, query).bind(retention_s).execute(&mut tx).await?;
-        if deleted + release_invalid(&mut tx).await? > 0 { tx.commit().await } else { tx.rollback().await }
+        if deleted + release_invalid(&mut tx).await? > 0 {
+            tx.commit().await
+        } else {
+            tx.rollback().await
+        }
     }
 
     /// Lists the ports that one caller has, or that any caller has.
-    pub async fn list_held(self, caller: Option<CallerId>) -> Result<Vec<(CallerId, DedicatedPort)>> {
+    pub async fn list_held(
+        self,
+        caller: Option<CallerId>,
+    ) -> Result<Vec<(CallerId, DedicatedPort)>> {
         let select = |condition| {
             let order = "ORDER BY caller, group_id, resource";
             sql(
@@ -92,8 +102,15 @@ impl DedicatedPortRepository<'_> {
                 format!("SELECT {PORT_COLUMNS}, caller FROM ports WHERE {condition} {order}"),
             )
         };
-        let query = caller.map_or_else(|| select("caller IS NOT NULL"), |id| select("caller = $1").bind(id));
-        query.fetch_all(self.db, |row| Ok((row.parse("caller")?, port_from_row(row)?))).await
+        let query = caller.map_or_else(
+            || select("caller IS NOT NULL"),
+            |id| select("caller = $1").bind(id),
+        );
+        query
+            .fetch_all(self.db, |row| {
+                Ok((row.parse("caller")?, port_from_row(row)?))
+            })
+            .await
     }
 
     /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of `max_gap_s` since
@@ -110,15 +127,27 @@ impl DedicatedPortRepository<'_> {
             // Until the first save, the latest version tells when the table was last used.
             let saved = row.get::<Option<String>>("saved")?;
             let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
-            let numbers: Vec<u64> = saved.split(' ').map_while(|number| number.parse().ok()).collect();
+            let numbers: Vec<u64> = saved
+                .split(' ')
+                .map_while(|number| number.parse().ok())
+                .collect();
             match numbers[..] {
                 [active_s, _, _] if now_s.saturating_sub(active_s) >= max_gap_s => {
-                    Ok(PortActivity { active_s: now_s, resumed_s: now_s, version_before_gap: version })
+                    Ok(PortActivity {
+                        active_s: now_s,
+                        resumed_s: now_s,
+                        version_before_gap: version,
+                    })
                 }
-                [_, resumed_s, version_before_gap] => {
-                    Ok(PortActivity { active_s: now_s, resumed_s, version_before_gap })
-                }
-                _ => Err(StoreError::Corrupt { what: ACTIVITY_KEY, found: saved }),
+                [_, resumed_s, version_before_gap] => Ok(PortActivity {
+                    active_s: now_s,
+                    resumed_s,
+                    version_before_gap,
+                }),
+                _ => Err(StoreError::Corrupt {
+                    what: ACTIVITY_KEY,
+                    found: saved,
+                }),
             }
         };
         sql("read the activity of dedicated ports", query)
@@ -129,11 +158,17 @@ impl DedicatedPortRepository<'_> {
 
     /// Saves a result of [`Self::read_activity`].
     pub async fn save_activity(self, activity: PortActivity) -> Result<()> {
-        let PortActivity { active_s, resumed_s, version_before_gap } = activity;
+        let PortActivity {
+            active_s,
+            resumed_s,
+            version_before_gap,
+        } = activity;
         let value = format!("{active_s} {resumed_s} {version_before_gap}");
         let text = "INSERT INTO settings (key, value) VALUES ($1, $2) \
                     ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-        let save = sql("save the activity of dedicated ports", text).bind(ACTIVITY_KEY).bind(value.as_str());
+        let save = sql("save the activity of dedicated ports", text)
+            .bind(ACTIVITY_KEY)
+            .bind(value.as_str());
         save.execute(self.db).await.map(drop)
     }
 
@@ -147,13 +182,19 @@ impl DedicatedPortRepository<'_> {
              WHERE p.version >= $1 ORDER BY p.version",
             self.db.unix_time_sql(),
         );
-        let rows = sql("read dedicated ports", query).bind(version).fetch_rows(self.db).await?;
+        let rows = sql("read dedicated ports", query)
+            .bind(version)
+            .fetch_rows(self.db)
+            .await?;
         let read = |row: &DbRow| match row.get::<Option<String>>("id")? {
             Some(_) => held_from_row(row, caller_from_row(row)?),
             None => released_from_row(row),
         };
         let now_s = rows.first().map(|row| row.number("now_s")).transpose()?;
-        Ok(PortChanges { records: rows.iter().map(read).collect::<Result<_>>()?, now_s })
+        Ok(PortChanges {
+            records: rows.iter().map(read).collect::<Result<_>>()?,
+            now_s,
+        })
     }
 }
 
@@ -168,20 +209,39 @@ pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
 }
 
 /// Releases the ports that lead to a resource. Returns whether there were any.
-pub(crate) async fn release_resource(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<bool> {
+pub(crate) async fn release_resource(
+    tx: &mut Transaction,
+    group: GroupId,
+    resource: &Name,
+) -> Result<bool> {
     let statement = release(tx, "caller IS NOT NULL AND group_id = $1 AND resource = $2");
-    let released = statement.bind(group).bind(resource).fetch_rows(&mut *tx).await?;
+    let released = statement
+        .bind(group)
+        .bind(resource)
+        .fetch_rows(&mut *tx)
+        .await?;
     // A resource gets its own ports back during their quarantine. A later one of the same name must not.
     let disown = format!(
         "UPDATE ports SET group_id = $3, version = {} WHERE group_id = $1 AND resource = $2 AND type IS NULL",
         next_version(tx)
     );
-    sql("release dedicated ports", disown).bind(group).bind(resource).bind(NO_GROUP).execute(tx).await?;
+    sql("release dedicated ports", disown)
+        .bind(group)
+        .bind(resource)
+        .bind(NO_GROUP)
+        .execute(tx)
+        .await?;
     Ok(!released.is_empty())
 }
 
-pub(super) async fn release_all_of(tx: &mut Transaction, caller: CallerId) -> Result<Vec<PortRecord>> {
-    release(tx, "caller = $1").bind(caller).fetch_all(tx, released_from_row).await
+pub(super) async fn release_all_of(
+    tx: &mut Transaction,
+    caller: CallerId,
+) -> Result<Vec<PortRecord>> {
+    release(tx, "caller = $1")
+        .bind(caller)
+        .fetch_all(tx, released_from_row)
+        .await
 }
 
 async fn save_in_transaction(
@@ -198,7 +258,8 @@ async fn save_in_transaction(
             let Some(records) = replace_caller(tx, previous, caller).await? else {
                 return Ok(PortSaveOutcome::CallerChanged);
             };
-            revocations::record(tx, Revocation::of_caller(previous, Some(caller), now_ms())).await?;
+            revocations::record(tx, Revocation::of_caller(previous, Some(caller), now_ms()))
+                .await?;
             changed = records;
         }
     }
@@ -213,7 +274,12 @@ async fn save_in_transaction(
          WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE $6 END \
          RETURNING {PORT_COLUMNS}"
     );
-    for DedicatedPort { port, group, resource } in ports {
+    for DedicatedPort {
+        port,
+        group,
+        resource,
+    } in ports
+    {
         let claimed = sql("claim a dedicated port", claim.clone())
             .bind(u32::from(*port))
             .bind(*group)
@@ -223,7 +289,9 @@ async fn save_in_transaction(
             .bind(quarantine_s)
             .fetch_optional(&mut *tx, |row| held_from_row(row, caller.clone()))
             .await?;
-        let Some(claimed) = claimed else { return Ok(PortSaveOutcome::PortTaken(*port)) };
+        let Some(claimed) = claimed else {
+            return Ok(PortSaveOutcome::PortTaken(*port));
+        };
         changed.push(claimed);
     }
     Ok(PortSaveOutcome::Saved(changed))
@@ -256,15 +324,28 @@ pub(super) async fn replace_caller(
     }
     // A new version makes gateways read the caller again.
     let version = next_version(tx);
-    let touch = format!("UPDATE ports SET version = {version} WHERE caller = $1 RETURNING {PORT_COLUMNS}");
-    let mut records =
-        sql(op, touch).bind(caller.id).fetch_all(&mut *tx, |row| held_from_row(row, caller.clone())).await?;
+    let touch =
+        format!("UPDATE ports SET version = {version} WHERE caller = $1 RETURNING {PORT_COLUMNS}");
+    let mut records = sql(op, touch)
+        .bind(caller.id)
+        .fetch_all(&mut *tx, |row| held_from_row(row, caller.clone()))
+        .await?;
     for record in &mut records {
-        let DedicatedPort { port, group, resource } = &record.port;
-        let is_allowed = caller.allow.iter().any(|grant| grant.covers(*group, resource));
+        let DedicatedPort {
+            port,
+            group,
+            resource,
+        } = &record.port;
+        let is_allowed = caller
+            .allow
+            .iter()
+            .any(|grant| grant.covers(*group, resource));
         if !is_allowed || caller.token_hash != previous.token_hash {
             let statement = release(tx, "port = $1 AND caller IS NOT NULL").bind(u32::from(*port));
-            if let Some(released) = statement.fetch_optional(&mut *tx, released_from_row).await? {
+            if let Some(released) = statement
+                .fetch_optional(&mut *tx, released_from_row)
+                .await?
+            {
                 *record = released;
             }
         }
@@ -286,7 +367,9 @@ fn release(tx: &Transaction, condition: &str) -> Statement {
 /// was restored from a backup does not repeat those that gateways have already seen.
 fn next_version(tx: &Transaction) -> String {
     let floor = format!("{} * {VERSIONS_PER_SECOND}", tx.unix_time_sql());
-    format!("coalesce((SELECT max(p.version) + 1 FROM ports p WHERE p.version >= {floor}), {floor})")
+    format!(
+        "coalesce((SELECT max(p.version) + 1 FROM ports p WHERE p.version >= {floor}), {floor})"
+    )
 }
 
 fn port_from_row(row: &DbRow) -> Result<DedicatedPort> {

@@ -32,22 +32,42 @@ impl ConsoleSessionRepository<'_> {
     pub async fn start_with_sso(self, user: &UserRecord) -> Result<()> {
         let op = "complete a user's sign-in";
         let mut tx = self.db.begin(op).await?;
-        let delete_expired = sql(op, "DELETE FROM users WHERE sso_subject IS NOT NULL AND expires_s <= $1");
-        delete_expired.bind(user.token.created_s).execute(&mut tx).await?;
+        let delete_expired = sql(
+            op,
+            "DELETE FROM users WHERE sso_subject IS NOT NULL AND expires_s <= $1",
+        );
+        delete_expired
+            .bind(user.token.created_s)
+            .execute(&mut tx)
+            .await?;
         if let Some(before) = fetch(&mut tx, user.id).await?
             && before.sso_name.is_some()
-            && (before.role != user.role || scope_columns(&before.scope) != scope_columns(&user.scope))
+            && (before.role != user.role
+                || scope_columns(&before.scope) != scope_columns(&user.scope))
         {
             record_revocations(&mut tx, &before, None).await?;
             delete_row(&mut tx, before.id).await?;
         }
-        let extend =
-            "UPDATE users SET sso_subject = $2, expires_s = $3 WHERE id = $1 AND sso_subject IS NOT NULL";
-        let extend = sql(op, extend).bind(user.id).bind(user.sso_name.clone()).bind(user.token.expires_s);
+        let extend = "UPDATE users SET sso_subject = $2, expires_s = $3 WHERE id = $1 AND sso_subject IS NOT NULL";
+        let extend = sql(op, extend)
+            .bind(user.id)
+            .bind(user.sso_name.clone())
+            .bind(user.token.expires_s);
         if extend.execute(&mut tx).await? == 0 {
             // An SSO user has no API token, so its row gets a hash that belongs to none.
-            let token = UserToken { hash: revocations::unusable_hash(), ..user.token };
-            super::insert(&mut tx, op, &UserRecord { token, ..user.clone() }).await?;
+            let token = UserToken {
+                hash: revocations::unusable_hash(),
+                ..user.token
+            };
+            super::insert(
+                &mut tx,
+                op,
+                &UserRecord {
+                    token,
+                    ..user.clone()
+                },
+            )
+            .await?;
         }
         insert(&mut tx, op, user.id, &user.token, &[]).await?;
         tx.commit().await
@@ -63,8 +83,15 @@ impl ConsoleSessionRepository<'_> {
     ) -> Result<bool> {
         let op = "complete a user's sign-in";
         let mut tx = self.db.begin(op).await?;
-        let owner = "SELECT id FROM users WHERE id = $1 AND (token_hash = $2 OR previous_token_hash = $2)";
-        if sql(op, owner).bind(user).bind(parent_hash).fetch_optional_row(&mut tx).await?.is_none() {
+        let owner =
+            "SELECT id FROM users WHERE id = $1 AND (token_hash = $2 OR previous_token_hash = $2)";
+        if sql(op, owner)
+            .bind(user)
+            .bind(parent_hash)
+            .fetch_optional_row(&mut tx)
+            .await?
+            .is_none()
+        {
             tx.rollback().await?;
             return Ok(false);
         }
@@ -77,21 +104,35 @@ impl ConsoleSessionRepository<'_> {
     /// have expired.
     pub async fn get(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
         let query = select("find a console session", "WHERE s.token_hash = $1").bind(token_hash);
-        Ok(query.fetch_optional(self.db, session_from_row).await?.flatten())
+        Ok(query
+            .fetch_optional(self.db, session_from_row)
+            .await?
+            .flatten())
     }
 
     /// Like [`Self::get`], for all sessions.
     pub async fn list(self) -> Result<Vec<UserRecord>> {
         let query = select("list console sessions", "ORDER BY s.token_hash");
-        Ok(query.fetch_all(self.db, session_from_row).await?.into_iter().flatten().collect())
+        Ok(query
+            .fetch_all(self.db, session_from_row)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// Ends the session with this hash. An SSO user is deleted with its last session.
     pub async fn end(self, token_hash: &[u8; 32]) -> Result<()> {
         let op = "sign out a user";
         let mut tx = self.db.begin(op).await?;
-        let delete = sql(op, "DELETE FROM console_sessions WHERE token_hash = $1 RETURNING *");
-        let ended = delete.bind(token_hash).fetch_optional(&mut tx, revocation_from_row).await?;
+        let delete = sql(
+            op,
+            "DELETE FROM console_sessions WHERE token_hash = $1 RETURNING *",
+        );
+        let ended = delete
+            .bind(token_hash)
+            .fetch_optional(&mut tx, revocation_from_row)
+            .await?;
         revocations::record(&mut tx, ended).await?;
         let delete_users = "DELETE FROM users WHERE sso_subject IS NOT NULL AND id NOT IN (SELECT user_id FROM console_sessions)";
         sql(op, delete_users).execute(&mut tx).await?;
@@ -105,7 +146,10 @@ pub(super) async fn list_revocations(
     user: UserId,
     parents: Option<&[Revocation]>,
 ) -> Result<Vec<Revocation>> {
-    let query = sql("list console sessions", "SELECT * FROM console_sessions WHERE user_id = $1");
+    let query = sql(
+        "list console sessions",
+        "SELECT * FROM console_sessions WHERE user_id = $1",
+    );
     let mut sessions = Vec::new();
     for row in query.bind(user).fetch_rows(tx).await? {
         let session = revocation_from_row(&row)?;
@@ -115,15 +159,25 @@ pub(super) async fn list_revocations(
         };
         // A session from SSO has no parent.
         let own_parent = row.hash("parent_hash").ok().map(Credential::Token);
-        if let Some(parent) = parents.iter().find(|parent| Some(&parent.credential) == own_parent.as_ref()) {
-            sessions.push(Revocation { effective_s: parent.effective_s, ..session });
+        if let Some(parent) = parents
+            .iter()
+            .find(|parent| Some(&parent.credential) == own_parent.as_ref())
+        {
+            sessions.push(Revocation {
+                effective_s: parent.effective_s,
+                ..session
+            });
         }
     }
     Ok(sessions)
 }
 
 fn revocation_from_row(row: &DbRow) -> Result<Revocation> {
-    Ok(Revocation::new(Credential::Token(row.hash("token_hash")?), Some(row.number("expires_s")?), now_ms()))
+    Ok(Revocation::new(
+        Credential::Token(row.hash("token_hash")?),
+        Some(row.number("expires_s")?),
+        now_ms(),
+    ))
 }
 
 /// Inserts a session, after deleting all expired ones and making room among the user's own.
@@ -172,7 +226,9 @@ fn session_from_row(row: &DbRow) -> Result<Option<UserRecord>> {
     let mut expires_s: u64 = row.number("session_expires_s")?;
     if user.sso_name.is_none() {
         let parent_hash = row.hash("parent_hash")?;
-        let Some(limit_s) = user.matching_token_expiry(|hash| *hash == parent_hash) else { return Ok(None) };
+        let Some(limit_s) = user.matching_token_expiry(|hash| *hash == parent_hash) else {
+            return Ok(None);
+        };
         expires_s = expires_s.min(limit_s);
     }
     let token = UserToken {
@@ -180,5 +236,9 @@ fn session_from_row(row: &DbRow) -> Result<Option<UserRecord>> {
         created_s: row.number("session_created_s")?,
         expires_s: Some(expires_s),
     };
-    Ok(Some(UserRecord { token, previous_token: None, ..user }))
+    Ok(Some(UserRecord {
+        token,
+        previous_token: None,
+        ..user
+    }))
 }

@@ -10,7 +10,9 @@ pub(super) struct SigtermListener(tokio::signal::unix::Signal);
 #[cfg(unix)]
 impl SigtermListener {
     pub(super) fn listen() -> anyhow::Result<Self> {
-        Ok(Self(tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?))
+        Ok(Self(tokio::signal::unix::signal(
+            tokio::signal::unix::SignalKind::terminate(),
+        )?))
     }
 
     pub(super) async fn next(&mut self) {
@@ -23,7 +25,10 @@ impl SigtermListener {
 /// Sends SIGTERM to the child, unless it has already exited.
 #[cfg(unix)]
 pub(super) fn forward_to(child: &Child) {
-    let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+    let pid = child
+        .id()
+        .and_then(|id| i32::try_from(id).ok())
+        .and_then(Pid::from_raw);
     if let Some(pid) = pid {
         let _ = kill_process(pid, Signal::TERM);
     }

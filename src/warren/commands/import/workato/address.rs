@@ -8,7 +8,8 @@ use crate::commands::import::{
     source::{ImportError, SourceNode},
 };
 
-const NAMED_INSTANCE: &str = "a SQL Server named instance needs a port; give it a static port and add that";
+const NAMED_INSTANCE: &str =
+    "a SQL Server named instance needs a port; give it a static port and add that";
 
 /// The parts of a URL. The parameters can include passwords.
 #[derive(Default)]
@@ -38,7 +39,9 @@ impl ServerUrl {
             (_, Some(database)) if !database.starts_with('/') => {
                 ("postgresql", format!("localhost/{database}"))
             }
-            (Some((scheme, rest)), _) if !scheme.contains(['=', ';', '?', '/']) => (scheme, rest.to_owned()),
+            (Some((scheme, rest)), _) if !scheme.contains(['=', ';', '?', '/']) => {
+                (scheme, rest.to_owned())
+            }
             _ => return Err(node.unsupported("expected a URL that names a server")),
         };
         let (location, query) = rest.split_at(rest.find(['?', ';']).unwrap_or(rest.len()));
@@ -46,11 +49,17 @@ impl ServerUrl {
         let mut parameters = parse_parameters(query);
         let is_misplaced = |(key, value): &(String, String)| {
             let may_have_at_sign = is_secret_key(key) || key.to_ascii_lowercase().contains("user");
-            key.contains('@') || (value.contains('@') && (!may_have_at_sign || authority.contains('@')))
+            key.contains('@')
+                || (value.contains('@') && (!may_have_at_sign || authority.contains('@')))
         };
         let (account, servers) = authority.rsplit_once('@').unwrap_or(("", authority));
-        if path.contains('@') || ends_within_password(account) || parameters.iter().any(is_misplaced) {
-            return Err(node.unsupported("the URL is ambiguous; percent-encode or remove its credentials"));
+        if path.contains('@')
+            || ends_within_password(account)
+            || parameters.iter().any(is_misplaced)
+        {
+            return Err(
+                node.unsupported("the URL is ambiguous; percent-encode or remove its credentials")
+            );
         }
         let (user, password) = account.split_once(':').unwrap_or((account, ""));
         for (key, value) in [("user", user), ("password", password)] {
@@ -58,13 +67,25 @@ impl ServerUrl {
                 parameters.push((key.to_owned(), decode(value)));
             }
         }
-        let servers = servers.split(',').filter(|server| !server.is_empty()).map(str::to_owned).collect();
-        Ok(Self { scheme: scheme.to_ascii_lowercase(), servers, path: decode(path), parameters })
+        let servers = servers
+            .split(',')
+            .filter(|server| !server.is_empty())
+            .map(str::to_owned)
+            .collect();
+        Ok(Self {
+            scheme: scheme.to_ascii_lowercase(),
+            servers,
+            path: decode(path),
+            parameters,
+        })
     }
 
     /// Removes and returns a parameter, ignoring the case of `key`.
     pub(super) fn take(&mut self, key: &str) -> Option<String> {
-        let index = self.parameters.iter().position(|(name, _)| name.eq_ignore_ascii_case(key))?;
+        let index = self
+            .parameters
+            .iter()
+            .position(|(name, _)| name.eq_ignore_ascii_case(key))?;
         Some(self.parameters.remove(index).1)
     }
 
@@ -82,13 +103,18 @@ impl ServerUrl {
             self.servers = vec![server];
         }
         let explicit_port = self.take("portNumber").or_else(|| self.take("port"));
-        let explicit_port = explicit_port.map(|text| parse_port(node, &text)).transpose()?;
+        let explicit_port = explicit_port
+            .map(|text| parse_port(node, &text))
+            .transpose()?;
         let instance = self.take("instanceName").or_else(|| self.take("instance"));
         let port = port.filter(|_| instance.is_none());
         if self.servers.is_empty() {
             return Err(node.unsupported("expected a URL that names a server"));
         }
-        self.servers.iter().map(|server| parse_server(node, server, explicit_port, port)).collect()
+        self.servers
+            .iter()
+            .map(|server| parse_server(node, server, explicit_port, port))
+            .collect()
     }
 }
 
@@ -102,7 +128,10 @@ pub(super) fn from_keys(
     host_key: &str,
     default_port: Option<u16>,
 ) -> Result<Target, ImportError> {
-    let port = profile.get("port").map(|node| parse_port(node, node.text()?)).transpose()?;
+    let port = profile
+        .get("port")
+        .map(|node| parse_port(node, node.text()?))
+        .transpose()?;
     let host = profile.require(host_key)?;
     parse_server(host, host.text()?, port, default_port)
 }
@@ -132,7 +161,11 @@ pub(super) fn parse_server(
     };
     let (host, port) = match host.split_once('\\') {
         Some((host, _)) => (host, port.ok_or_else(|| node.unsupported(NAMED_INSTANCE))?),
-        None => (host, port.or(default_port).ok_or_else(|| node.unsupported("the port is missing"))?),
+        None => (
+            host,
+            port.or(default_port)
+                .ok_or_else(|| node.unsupported("the port is missing"))?,
+        ),
     };
     Target::new(host.trim_start_matches('[').trim_end_matches(']'), port).map_err(|_| invalid())
 }
@@ -151,7 +184,11 @@ fn parse_oracle(node: &SourceNode, text: &str) -> Result<ServerUrl, ImportError>
     let unquoted: String = text.split('"').step_by(2).collect();
     let address = match unquoted.split('@').collect::<Vec<_>>()[..] {
         [_, address] if text.matches('"').count().is_multiple_of(2) => address.to_ascii_lowercase(),
-        _ => return Err(node.unsupported("expected one `@` before the address; remove any credentials")),
+        _ => {
+            return Err(
+                node.unsupported("expected one `@` before the address; remove any credentials")
+            );
+        }
     };
     let mut servers = Vec::new();
     if address.starts_with('(') {
@@ -162,18 +199,25 @@ fn parse_oracle(node: &SourceNode, text: &str) -> Result<ServerUrl, ImportError>
             servers.extend(value("(host=").map(|host| format!("[{host}]:{port}")));
         }
     } else {
-        let rest = address.split_once("//").map_or(address.as_str(), |(_, rest)| rest);
+        let rest = address
+            .split_once("//")
+            .map_or(address.as_str(), |(_, rest)| rest);
         let hosts = rest.split(['/', '?', ';']).next().unwrap_or_default();
         if !address.contains([':', '/']) {
             return Err(node.unsupported("replace the TNS alias with a host and port"));
         }
         for server in hosts.split(',') {
-            let with_sid =
-                server.rsplit_once(':').filter(|(rest, _)| rest.contains(':') && !rest.ends_with(']'));
+            let with_sid = server
+                .rsplit_once(':')
+                .filter(|(rest, _)| rest.contains(':') && !rest.ends_with(']'));
             servers.push(with_sid.map_or(server, |(rest, _)| rest).to_owned());
         }
     }
-    Ok(ServerUrl { scheme: "oracle".to_owned(), servers, ..ServerUrl::default() })
+    Ok(ServerUrl {
+        scheme: "oracle".to_owned(),
+        servers,
+        ..ServerUrl::default()
+    })
 }
 
 /// Parses `?a=1&b=2`, or `;a=1;b={2;3}` as SQL Server writes it.
@@ -186,11 +230,20 @@ fn parse_parameters(query: &str) -> Vec<(String, String)> {
         let mut end = rest.find(separator).unwrap_or(rest.len());
         if !is_url_encoded && rest[..end].contains("={") {
             // Within braces, `}}` stands for a brace.
-            end = rest.replace("}}", "  ").find("};").map_or(rest.len(), |close| close + 1);
+            end = rest
+                .replace("}}", "  ")
+                .find("};")
+                .map_or(rest.len(), |close| close + 1);
         }
         let (key, value) = rest[..end].split_once('=').unwrap_or((&rest[..end], ""));
-        let unbraced = value.strip_prefix('{').and_then(|value| value.strip_suffix('}'));
-        let value = if is_url_encoded { decode(value) } else { unbraced.unwrap_or(value).to_owned() };
+        let unbraced = value
+            .strip_prefix('{')
+            .and_then(|value| value.strip_suffix('}'));
+        let value = if is_url_encoded {
+            decode(value)
+        } else {
+            unbraced.unwrap_or(value).to_owned()
+        };
         if end > 0 {
             parameters.push((key.trim().to_owned(), value));
         }

@@ -9,15 +9,23 @@ pub(super) enum SetupFileError {
         "a gateway has not read this version of the setup file; check that its copy of the file is updated"
     )]
     NotRead,
-    #[error("a gateway cannot apply the setup file; correct the errors that its log lists [apply_failed]")]
+    #[error(
+        "a gateway cannot apply the setup file; correct the errors that its log lists [apply_failed]"
+    )]
     NotApplied,
 }
 
 /// Checks that every gateway has applied the file with this hash. `pages` has each gateway's metrics.
 pub(super) fn check_applied(pages: &[String], sha256: &str) -> Result<(), SetupFileError> {
-    let series = format!("{SETUP_FILE_APPLIED}{{sha256=\"{}\"}} ", sha256.to_ascii_lowercase());
+    let series = format!(
+        "{SETUP_FILE_APPLIED}{{sha256=\"{}\"}} ",
+        sha256.to_ascii_lowercase()
+    );
     for page in pages {
-        match page.lines().find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok()) {
+        match page
+            .lines()
+            .find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok())
+        {
             None => return Err(SetupFileError::NotRead),
             Some(value) if value > 0.0 => {}
             Some(_) => return Err(SetupFileError::NotApplied),
@@ -32,7 +40,8 @@ mod tests {
 
     #[test]
     fn every_gateway_must_have_applied_this_version() {
-        let page = |hash: &str, value: u8| format!("{SETUP_FILE_APPLIED}{{sha256=\"{hash}\"}} {value}\n");
+        let page =
+            |hash: &str, value: u8| format!("{SETUP_FILE_APPLIED}{{sha256=\"{hash}\"}} {value}\n");
         for (other, expected) in [
             (page("ab", 1), Ok(())),
             (page("ab", 0), Err(SetupFileError::NotApplied)),

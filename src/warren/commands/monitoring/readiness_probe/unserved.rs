@@ -17,8 +17,12 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
     let mut healthy = BTreeSet::new();
     for (process, page) in pages.iter().enumerate() {
         for line in page.lines() {
-            let Some((name, rest)) = line.split_once('{') else { continue };
-            let Some((labels, value)) = rest.rsplit_once("} ") else { continue };
+            let Some((name, rest)) = line.split_once('{') else {
+                continue;
+            };
+            let Some((labels, value)) = rest.rsplit_once("} ") else {
+                continue;
+            };
             if !value.parse().is_ok_and(|value: f64| value > 0.0) {
                 continue;
             }
@@ -42,10 +46,16 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
                 }
                 _ => continue,
             };
-            failing.entry(subject).or_insert_with(|| (get("condition"), BTreeSet::new())).1.extend(reporters);
+            failing
+                .entry(subject)
+                .or_insert_with(|| (get("condition"), BTreeSet::new()))
+                .1
+                .extend(reporters);
         }
     }
-    failing.retain(|subject, (_, reporters)| reporters.len() == pages.len() && !healthy.contains(subject));
+    failing.retain(|subject, (_, reporters)| {
+        reporters.len() == pages.len() && !healthy.contains(subject)
+    });
     let describe = |(subject, (code, _)): (String, (&str, _))| {
         format!(
             "{subject}: {} [{code}]",
@@ -57,7 +67,11 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
 
 /// Returns a label's value. Names of groups, resources and conditions contain no commas or quotes.
 fn label<'a>(labels: &'a str, key: &str) -> Option<&'a str> {
-    labels.split(',').find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
+    labels.split(',').find_map(|pair| {
+        pair.strip_prefix(key)?
+            .strip_prefix("=\"")?
+            .strip_suffix('"')
+    })
 }
 
 #[cfg(test)]
@@ -66,23 +80,35 @@ mod tests {
 
     #[test]
     fn subject_fails_only_if_no_process_serves_it() {
-        let group =
-            r#"warren_gateway_group_condition{group="a",condition="no_agents",severity="critical"} 1"#;
-        let warning =
-            r#"warren_gateway_group_condition{group="a",condition="no_quorum",severity="warning"} 1"#;
+        let group = r#"warren_gateway_group_condition{group="a",condition="no_agents",severity="critical"} 1"#;
+        let warning = r#"warren_gateway_group_condition{group="a",condition="no_quorum",severity="warning"} 1"#;
         let down = r#"warren_agent_resource_condition{resource="db",condition="target_down"} 1"#;
         let up = r#"warren_agent_resource_health{resource="db"} 1"#;
-        let setup = r#"warren_condition{scope="gateway",condition="apply_failed",severity="warning"} 1"#;
+        let setup =
+            r#"warren_condition{scope="gateway",condition="apply_failed",severity="warning"} 1"#;
         let table = [
-            ([setup, ""], "gateway: cannot apply its declarative setup file [apply_failed]"),
-            ([group, group], "group a: no agent has joined the group [no_agents]"),
+            (
+                [setup, ""],
+                "gateway: cannot apply its declarative setup file [apply_failed]",
+            ),
+            (
+                [group, group],
+                "group a: no agent has joined the group [no_agents]",
+            ),
             ([group, ""], ""),
             ([warning, warning], ""),
-            ([down, ""], "resource db: target is unreachable [target_down]"),
+            (
+                [down, ""],
+                "resource db: target is unreachable [target_down]",
+            ),
             ([down, up], ""),
         ];
         for (pages, expected) in table {
-            assert_eq!(find(&pages.map(str::to_owned)).join("\n"), expected, "{pages:?}");
+            assert_eq!(
+                find(&pages.map(str::to_owned)).join("\n"),
+                expected,
+                "{pages:?}"
+            );
         }
     }
 }

@@ -19,7 +19,8 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) const COLUMNS: [&'static str; 5] = ["OPEN", "NEW/S", "FAILED/S", "LATENCY", "THROUGHPUT"];
+    pub(super) const COLUMNS: [&'static str; 5] =
+        ["OPEN", "NEW/S", "FAILED/S", "LATENCY", "THROUGHPUT"];
 
     pub(super) fn from_rates(rates: v1::TrafficRates) -> Self {
         let mut activity = Self::default();
@@ -35,18 +36,23 @@ impl Activity {
             let rates = edge.rates.unwrap_or_default();
             activity.add_rates(rates);
             if edge.connect_duration.is_some() {
-                weighted_us += time::to_micros(edge.connect_duration) as f64 * rates.opened_per_second;
+                weighted_us +=
+                    time::to_micros(edge.connect_duration) as f64 * rates.opened_per_second;
                 weight += rates.opened_per_second;
             }
         }
-        Self { mean_connect_us: (weight > 0.0).then(|| (weighted_us / weight).round() as u64), ..activity }
+        Self {
+            mean_connect_us: (weight > 0.0).then(|| (weighted_us / weight).round() as u64),
+            ..activity
+        }
     }
 
     fn add_rates(&mut self, rates: v1::TrafficRates) {
         self.open_sessions += u64::from(rates.sessions);
         self.new_sessions_per_second += rates.opened_per_second;
         self.failed_sessions_per_second += rates.failed_per_second;
-        self.bytes_per_second += rates.to_target_bytes_per_second + rates.to_caller_bytes_per_second;
+        self.bytes_per_second +=
+            rates.to_target_bytes_per_second + rates.to_caller_bytes_per_second;
     }
 
     pub(super) fn cells(&self) -> [String; 5] {
@@ -54,7 +60,9 @@ impl Activity {
             self.open_sessions.to_string(),
             format!("{:.1}", self.new_sessions_per_second),
             format!("{:.1}", self.failed_sessions_per_second),
-            self.mean_connect_us.map(|micros| format!("{:.1} ms", micros as f64 / 1e3)).unwrap_or_default(),
+            self.mean_connect_us
+                .map(|micros| format!("{:.1} ms", micros as f64 / 1e3))
+                .unwrap_or_default(),
             format!("{}/s", format_bytes(self.bytes_per_second.round() as u64)),
         ]
     }
@@ -75,12 +83,17 @@ mod tests {
             to_caller_bytes_per_second: 80.0,
         };
         let connect_duration = connect_ms.map(|ms| time::duration(Duration::from_millis(ms)));
-        v1::TrafficEdge { rates: Some(rates), connect_duration, ..Default::default() }
+        v1::TrafficEdge {
+            rates: Some(rates),
+            connect_duration,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn rates_are_added_and_latency_is_weighted_by_new_sessions() {
-        let activity = Activity::sum(&[&edge(3.0, Some(2)), &edge(1.0, Some(10)), &edge(5.0, None)]);
+        let activity =
+            Activity::sum(&[&edge(3.0, Some(2)), &edge(1.0, Some(10)), &edge(5.0, None)]);
         assert_eq!(activity.cells(), ["6", "9.0", "0.3", "4.0 ms", "300 B/s"]);
         assert_eq!(Activity::sum(&[]).cells(), ["0", "0.0", "0.0", "", "0 B/s"]);
     }

@@ -37,39 +37,68 @@ impl HttpSessionProxy {
         let application = self.upstream.application();
         // An OAuth client secret goes to the token endpoint instead.
         let credentials = application.and_then(|application| application.http.credentials.as_ref());
-        let credentials = credentials.filter(|credentials| !matches!(credentials, HttpCredentials::OAuth(_)));
+        let credentials =
+            credentials.filter(|credentials| !matches!(credentials, HttpCredentials::OAuth(_)));
         let (Some(application), Some(credentials), Some(current)) =
             (application, credentials, &secrets.credential)
         else {
-            return self.send_with_retry(head, body.boxed_unsync(), secrets, may_retry).await;
+            return self
+                .send_with_retry(head, body.boxed_unsync(), secrets, may_retry)
+                .await;
         };
         let target = &application.key.target;
         let rotations = &self.applications.rotations;
-        let has_password =
-            matches!(credentials, HttpCredentials::Basic { .. } | HttpCredentials::Ntlm { .. });
+        let has_password = matches!(
+            credentials,
+            HttpCredentials::Basic { .. } | HttpCredentials::Ntlm { .. }
+        );
         let url = has_password.then(|| hash_method_and_url(&head));
-        let plan = self.plan_credentials(target, current, is_small(&body)).await?;
-        let with_value =
-            |value: &Secret| ResourceSecrets { tls: secrets.tls.clone(), credential: Some(value.clone()) };
+        let plan = self
+            .plan_credentials(target, current, is_small(&body))
+            .await?;
+        let with_value = |value: &Secret| ResourceSecrets {
+            tls: secrets.tls.clone(),
+            credential: Some(value.clone()),
+        };
 
         let (body, recorder) = record_body(body);
         let mut result = self
-            .send_with_retry(head.clone(), body.boxed_unsync(), &with_value(&plan.first), may_retry)
+            .send_with_retry(
+                head.clone(),
+                body.boxed_unsync(),
+                &with_value(&plan.first),
+                may_retry,
+            )
             .await;
-        let mut outcome = classify(&result, PlanOutcome::FirstAccepted, PlanOutcome::FirstRejected);
+        let mut outcome = classify(
+            &result,
+            PlanOutcome::FirstAccepted,
+            PlanOutcome::FirstRejected,
+        );
         if outcome == PlanOutcome::FirstRejected {
-            let newer = self.reload_credential(target, current).await.filter(|latest| latest != current);
+            let newer = self
+                .reload_credential(target, current)
+                .await
+                .filter(|latest| latest != current);
             if let Some(second) = newer.or_else(|| plan.second.clone())
                 && let Some(body) = recorder.replay()
             {
                 // The first connection may still be in the middle of its request or response.
                 drop(result);
                 let secrets = with_value(&second);
-                let connection =
-                    self.applications.connect_upstream(&self.upstream, &secrets, self.time_limit).await?;
+                let connection = self
+                    .applications
+                    .connect_upstream(&self.upstream, &secrets, self.time_limit)
+                    .await?;
                 self.state.lock().connection = Some(connection);
-                result = self.send_with_retry(head, body.boxed_unsync(), &secrets, false).await;
-                outcome = classify(&result, PlanOutcome::SecondAccepted, PlanOutcome::BothRejected);
+                result = self
+                    .send_with_retry(head, body.boxed_unsync(), &secrets, false)
+                    .await;
+                outcome = classify(
+                    &result,
+                    PlanOutcome::SecondAccepted,
+                    PlanOutcome::BothRejected,
+                );
                 if outcome == PlanOutcome::SecondAccepted
                     && plan.second == Some(second)
                     && !plan.starts_with_previous
@@ -101,22 +130,32 @@ impl HttpSessionProxy {
         can_repeat: bool,
     ) -> Result<CredentialPlan, RequestError> {
         let rotations = &self.applications.rotations;
-        let plan = || rotations.update(target, current, |rotation| rotation.plan(can_repeat, Instant::now()));
+        let plan = || {
+            rotations.update(target, current, |rotation| {
+                rotation.plan(can_repeat, Instant::now())
+            })
+        };
         if let Some(plan) = plan() {
             return Ok(plan);
         }
         self.reload_credential(target, current).await;
-        let reason =
-            "the application rejects the site's password; update the secret, or wait a minute for a retry";
+        let reason = "the application rejects the site's password; update the secret, or wait a minute for a retry";
         plan().ok_or_else(|| login_failure(target, reason).into())
     }
 
     /// Reads the credential again, bypassing its cache.
     async fn reload_credential(&self, target: &Target, current: &Secret) -> Option<Secret> {
-        let latest = self.applications.secrets.get(current.name(), true).await.ok()?;
+        let latest = self
+            .applications
+            .secrets
+            .get(current.name(), true)
+            .await
+            .ok()?;
         self.applications
             .rotations
-            .update(target, &latest, |rotation| rotation.observe(&latest, Instant::now()));
+            .update(target, &latest, |rotation| {
+                rotation.observe(&latest, Instant::now())
+            });
         Some(latest)
     }
 }
@@ -138,7 +177,11 @@ fn asks_for_password(response: &Response<Incoming>) -> bool {
     let mut schemes =
         challenges.filter_map(|value| value.as_bytes().split(|byte| b" ,".contains(byte)).next());
     response.status() == StatusCode::UNAUTHORIZED
-        && schemes.any(|scheme| PASSWORD_SCHEMES.iter().any(|known| known.eq_ignore_ascii_case(scheme)))
+        && schemes.any(|scheme| {
+            PASSWORD_SCHEMES
+                .iter()
+                .any(|known| known.eq_ignore_ascii_case(scheme))
+        })
 }
 
 fn hash_method_and_url(head: &request::Parts) -> u64 {

@@ -14,7 +14,9 @@ pub(crate) fn check_drained_member_not_chosen(
     for choice in &plan.choices {
         let seen = world.run_log.admin_states.get(&(gateway, *choice));
         if let Some(state) = seen.filter(|state| **state != MemberAdminState::Enabled) {
-            return Err(format!("{choice} is chosen, and g{gateway} has seen that it is {state:?}"));
+            return Err(format!(
+                "{choice} is chosen, and g{gateway} has seen that it is {state:?}"
+            ));
         }
     }
     Ok(())
@@ -32,22 +34,33 @@ mod tests {
     #[test]
     fn drained_member_gets_no_sessions_even_if_it_missed_the_drain() {
         let agents = |other| (Node::Agent(2), Node::Agent(other));
-        let mut setup = RunConfig { end: 40_000, ..RunConfig::without_faults() };
+        let mut setup = RunConfig {
+            end: 40_000,
+            ..RunConfig::without_faults()
+        };
         for other in 0..2 {
             let (near, far) = agents(other);
             setup = setup.with_fault(4_000, 30_000, Fault::Partition(near, far));
             setup = setup.with_fault(
                 10_000,
                 20_000,
-                Fault::Crash { node: Node::Agent(other), sends_reset: true },
+                Fault::Crash {
+                    node: Node::Agent(other),
+                    sends_reset: true,
+                },
             );
         }
         let mut world = Simulation::new(1, |_| setup);
         world.schedule_action(7_000, |world| {
             let member = world.ids[2];
-            let drained =
-                MemberSettings { admin_state: MemberAdminState::Draining, ..MemberSettings::default() };
-            world.edit(0, Setting::Agent(member, drained)).unwrap().unwrap();
+            let drained = MemberSettings {
+                admin_state: MemberAdminState::Draining,
+                ..MemberSettings::default()
+            };
+            world
+                .edit(0, Setting::Agent(member, drained))
+                .unwrap()
+                .unwrap();
         });
         world.run().unwrap();
         let served = world

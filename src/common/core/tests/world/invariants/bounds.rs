@@ -11,7 +11,8 @@ use crate::{agent::SLOTS, simulation::Simulation};
 pub(crate) fn check_retry_budget(world: &Simulation, gateway: usize) -> Result<(), String> {
     for seconds in [1, 10, 60] {
         let within = Duration::from_secs(seconds);
-        let retries = RunLog::count_recent(&world.run_log.retries, gateway, world.instant(), within);
+        let retries =
+            RunLog::count_recent(&world.run_log.retries, gateway, world.instant(), within);
         let first = RunLog::count_recent(
             &world.run_log.first_attempts,
             gateway,
@@ -20,7 +21,9 @@ pub(crate) fn check_retry_budget(world: &Simulation, gateway: usize) -> Result<(
         );
         let most = first / 5 + 10 * usize::try_from(seconds).unwrap() + 101;
         if retries > most {
-            return Err(format!("{retries} retries within {seconds} s at g{gateway}, {first} first tries"));
+            return Err(format!(
+                "{retries} retries within {seconds} s at g{gateway}, {first} first tries"
+            ));
         }
     }
     Ok(())
@@ -32,7 +35,9 @@ pub(crate) fn check_final_counters(world: &Simulation) -> Result<(), String> {
             let open = world.sessions.values().filter(|session| {
                 session.gateway == gateway.number
                     && session.gateway_boot == gateway.boot
-                    && session.attempt.is_some_and(|on| session.tried[on.number - 1] == *id)
+                    && session
+                        .attempt
+                        .is_some_and(|on| session.tried[on.number - 1] == *id)
             });
             let open = u32::try_from(open.count()).unwrap();
             if member.in_flight != open {
@@ -46,15 +51,21 @@ pub(crate) fn check_final_counters(world: &Simulation) -> Result<(), String> {
     for agent in &world.agents {
         // A slot that tries a gateway without a tunnel keeps its old connection meanwhile.
         if agent.tunnels.len() > SLOTS + 1 {
-            return Err(format!("a{} has {} connections", agent.number, agent.tunnels.len()));
+            return Err(format!(
+                "a{} has {} connections",
+                agent.number,
+                agent.tunnels.len()
+            ));
         }
-        let unknown = agent.state.resource_health.keys().find(|id| !agent.state.members.contains_key(id));
+        let unknown = agent
+            .state
+            .resource_health
+            .keys()
+            .find(|id| !agent.state.members.contains_key(id));
         if unknown.is_some()
-            || agent
-                .state
-                .members
-                .values()
-                .any(|m| m.settings.admin_state == MemberAdminState::Enabled && m.settings.weight == 0)
+            || agent.state.members.values().any(|m| {
+                m.settings.admin_state == MemberAdminState::Enabled && m.settings.weight == 0
+            })
         {
             return Err(format!(
                 "a{} has health for an unknown member, or a member without weight",

@@ -4,12 +4,19 @@ use crate::simulation::Simulation;
 
 pub(crate) fn check_at_most_half_ejected(world: &Simulation, gateway: usize) -> Result<(), String> {
     let there = &world.gateways[gateway];
-    let is_out =
-        |id: &&warren_core::id::AgentId| there.balancer.ejected_until(**id, world.instant()).is_some();
+    let is_out = |id: &&warren_core::id::AgentId| {
+        there
+            .balancer
+            .ejected_until(**id, world.instant())
+            .is_some()
+    };
     let ejected = world.ids.iter().filter(is_out).count();
     match ejected * 2 <= world.agents.len() {
         true => Ok(()),
-        false => Err(format!("{ejected} of {} members are ejected at g{gateway}", world.agents.len())),
+        false => Err(format!(
+            "{ejected} of {} members are ejected at g{gateway}",
+            world.agents.len()
+        )),
     }
 }
 
@@ -19,7 +26,11 @@ mod tests {
 
     #[test]
     fn half_the_group_stays_in_service_when_all_members_fail() {
-        let mut setup = RunConfig { agents: 4, end: 40_000, ..RunConfig::without_faults() };
+        let mut setup = RunConfig {
+            agents: 4,
+            end: 40_000,
+            ..RunConfig::without_faults()
+        };
         for agent in 0..4 {
             setup = setup.with_fault(5_000, 20_000, Fault::FailsFast(agent));
         }
@@ -28,12 +39,20 @@ mod tests {
         for at in (6_000..25_000).step_by(500) {
             world.run_until(at).unwrap();
             let there = &world.gateways[0];
-            let out =
-                world.ids.iter().filter(|id| there.balancer.ejected_until(**id, world.instant()).is_some());
+            let out = world.ids.iter().filter(|id| {
+                there
+                    .balancer
+                    .ejected_until(**id, world.instant())
+                    .is_some()
+            });
             worst = worst.max(out.count());
         }
         assert_eq!(worst, 2, "two of four, never three");
         world.run().unwrap();
-        assert!((0..4).all(|agent| world.run_log.attempts[&agent] > 10), "{:?}", world.run_log.attempts);
+        assert!(
+            (0..4).all(|agent| world.run_log.attempts[&agent] > 10),
+            "{:?}",
+            world.run_log.attempts
+        );
     }
 }

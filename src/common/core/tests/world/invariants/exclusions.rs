@@ -8,15 +8,25 @@ use warren_core::{
 use crate::simulation::Simulation;
 
 /// Checks a routing plan against exclusions that are computed independently of the balancer.
-pub(crate) fn check_exclusions(world: &Simulation, session: u64, plan: &RoutingPlan) -> Result<(), String> {
+pub(crate) fn check_exclusions(
+    world: &Simulation,
+    session: u64,
+    plan: &RoutingPlan,
+) -> Result<(), String> {
     let session = &world.sessions[&session];
     let gateway = &world.gateways[session.gateway];
-    let Some(state) = &gateway.view else { return Err("a plan without a view".to_owned()) };
+    let Some(state) = &gateway.view else {
+        return Err("a plan without a view".to_owned());
+    };
     let required_revision = crate::gateway::target_revision(state, &session.resource);
     let mut free = Vec::new();
     let mut better = Vec::new();
     for record in &plan.records {
-        let agent = world.ids.iter().position(|id| *id == record.member).unwrap();
+        let agent = world
+            .ids
+            .iter()
+            .position(|id| *id == record.member)
+            .unwrap();
         let facts = gateway.candidate(state, &session.resource, agent, record.member, world.now);
         let should_exclude = facts.tunnels != TunnelAvailability::Serving
             || facts.admin_state != MemberAdminState::Enabled
@@ -35,12 +45,19 @@ pub(crate) fn check_exclusions(world: &Simulation, session: u64, plan: &RoutingP
             better.push((facts.tier, record.member));
         }
     }
-    let first_tier = better.iter().filter(|(_, id)| free.contains(id)).map(|(tier, _)| *tier).min();
+    let first_tier = better
+        .iter()
+        .filter(|(_, id)| free.contains(id))
+        .map(|(tier, _)| *tier)
+        .min();
     for choice in &plan.choices {
         if !free.is_empty() && !free.contains(choice) {
             return Err(format!("{choice} is chosen while {free:?} are free"));
         }
-        let tier = better.iter().find(|(_, id)| id == choice).map(|(tier, _)| *tier);
+        let tier = better
+            .iter()
+            .find(|(_, id)| id == choice)
+            .map(|(tier, _)| *tier);
         if !free.is_empty() && tier > first_tier {
             return Err(format!(
                 "{choice} of tier {tier:?} is chosen while tier {first_tier:?} has somebody"
@@ -48,7 +65,11 @@ pub(crate) fn check_exclusions(world: &Simulation, session: u64, plan: &RoutingP
         }
     }
     if plan.choices.is_empty() != (plan.rule == SelectionRule::NoCandidate) {
-        return Err(format!("{:?} with {} choices", plan.rule, plan.choices.len()));
+        return Err(format!(
+            "{:?} with {} choices",
+            plan.rule,
+            plan.choices.len()
+        ));
     }
     Ok(())
 }

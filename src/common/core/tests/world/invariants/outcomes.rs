@@ -24,8 +24,16 @@ pub(crate) fn check_failure_has_cause(
     let session = &world.sessions[&session];
     let agent = attempt.tunnel.agent;
     let gateway = session.gateway;
-    let resource = world.resources.iter().position(|name| *name == session.resource).unwrap();
-    let was = |of| world.active_faults.was_active_within(of, MAX_DETECTION_DELAY, world.now);
+    let resource = world
+        .resources
+        .iter()
+        .position(|name| *name == session.resource)
+        .unwrap();
+    let was = |of| {
+        world
+            .active_faults
+            .was_active_within(of, MAX_DETECTION_DELAY, world.now)
+    };
     let near = Node::Agent(agent);
     let far = Node::Gateway(gateway);
     let link = was(FaultScope::Process(near))
@@ -35,7 +43,8 @@ pub(crate) fn check_failure_has_cause(
     let site = link
         || (0..world.agents.len()).any(|other| {
             let other = Node::Agent(other);
-            was(FaultScope::Process(other)) || was(FaultScope::Link(near.min(other), near.max(other)))
+            was(FaultScope::Process(other))
+                || was(FaultScope::Link(near.min(other), near.max(other)))
         });
     let cause = match failed {
         OpenFailure::Rejected(tunnel::OpenResult::Refused) => {
@@ -43,7 +52,9 @@ pub(crate) fn check_failure_has_cause(
         }
         // A member behind its group refuses opens: just after each change, and during faults in the group.
         OpenFailure::Rejected(tunnel::OpenResult::Internal) => {
-            was(FaultScope::Member(agent)) || site || world.now < world.run_log.config_changed + MAX_APPLY_LAG
+            was(FaultScope::Member(agent))
+                || site
+                || world.now < world.run_log.config_changed + MAX_APPLY_LAG
         }
         OpenFailure::Rejected(tunnel::OpenResult::Draining) => was(FaultScope::Member(agent)),
         OpenFailure::Rejected(tunnel::OpenResult::Ok) => false,
@@ -51,7 +62,9 @@ pub(crate) fn check_failure_has_cause(
     };
     match cause {
         true => Ok(()),
-        false => Err(format!("a{agent} failed with {failed:?}, and nothing was wrong with it")),
+        false => Err(format!(
+            "a{agent} failed with {failed:?}, and nothing was wrong with it"
+        )),
     }
 }
 
@@ -71,18 +84,26 @@ pub(crate) fn check_outcome_allowed(world: &Simulation, session: u64) -> Result<
             let late = world.now >= session.started_at + crate::session::RETRY_DEADLINE;
             let out = tries == MAX_RETRIES + 1 || late || !has_retry_budget(world, session.gateway);
             match exhausted && !out {
-                true => Err(format!("session {number} ended with {failed:?} after {tries} tries")),
+                true => Err(format!(
+                    "session {number} ended with {failed:?} after {tries} tries"
+                )),
                 false => Ok(()),
             }
         }
-        Some(SessionOutcome::Open) if tries == 0 => Err(format!("session {number} is open nowhere")),
+        Some(SessionOutcome::Open) if tries == 0 => {
+            Err(format!("session {number} is open nowhere"))
+        }
         _ => Ok(()),
     }
 }
 
 /// With few retries in the last ten seconds, the budget cannot be empty.
 fn has_retry_budget(world: &Simulation, gateway: usize) -> bool {
-    let again = world.run_log.retries.get(&gateway).map_or(0, std::collections::VecDeque::len);
+    let again = world
+        .run_log
+        .retries
+        .get(&gateway)
+        .map_or(0, std::collections::VecDeque::len);
     again < 90
 }
 
@@ -94,17 +115,20 @@ mod tests {
     fn one_faulty_member_of_three_fails_no_session() {
         let bad = [
             Fault::FailsFast(0),
-            Fault::PathDown { agent: 0, resource: 0 },
+            Fault::PathDown {
+                agent: 0,
+                resource: 0,
+            },
             Fault::Exhausted(0),
             Fault::Slow(0),
             Fault::Drains(0),
         ];
         for (seed, fault) in (10..).zip(bad) {
-            let setup = RunConfig { end: 60_000, ..RunConfig::without_faults() }.with_fault(
-                5_000,
-                40_000,
-                fault.clone(),
-            );
+            let setup = RunConfig {
+                end: 60_000,
+                ..RunConfig::without_faults()
+            }
+            .with_fault(5_000, 40_000, fault.clone());
             let mut world = Simulation::new(seed, |_| setup);
             world.run().unwrap();
             let lost = world

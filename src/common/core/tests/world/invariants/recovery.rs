@@ -13,19 +13,31 @@ pub(crate) fn check_recovered(world: &Simulation) -> Result<(), String> {
     if !world.has_no_active_fault() {
         return Err("a fault is still on".to_owned());
     }
-    let behind = world.agents.iter().filter(|agent| agent.applied != world.raft.log.len());
+    let behind = world
+        .agents
+        .iter()
+        .filter(|agent| agent.applied != world.raft.log.len());
     let behind: Vec<_> = behind.map(|agent| agent.number).collect();
     if !behind.is_empty() {
-        return Err(format!("members {} have not applied all", format_sorted(behind)));
+        return Err(format!(
+            "members {} have not applied all",
+            format_sorted(behind)
+        ));
     }
     let state = world.raft.latest_state();
     for (id, member) in &state.members {
         if member.health.status != HealthState::Up {
-            return Err(format!("{id} is reported as {:?} by its peers", member.health));
+            return Err(format!(
+                "{id} is reported as {:?} by its peers",
+                member.health
+            ));
         }
         for resource in &world.resources {
             if state.resource_status(*id, resource) != HealthState::Up {
-                return Err(format!("{id} reports {resource} as {:?}", state.resource_status(*id, resource)));
+                return Err(format!(
+                    "{id} reports {resource} as {:?}",
+                    state.resource_status(*id, resource)
+                ));
             }
         }
     }
@@ -35,22 +47,32 @@ pub(crate) fn check_recovered(world: &Simulation) -> Result<(), String> {
             return Err(format!("a{} has {verified} tunnels", agent.number));
         }
     }
-    world.gateways.iter().try_for_each(|gateway| check_gateway_recovered(world, gateway))
+    world
+        .gateways
+        .iter()
+        .try_for_each(|gateway| check_gateway_recovered(world, gateway))
 }
 
 fn check_gateway_recovered(world: &Simulation, gateway: &SimGateway) -> Result<(), String> {
     let number = gateway.number;
-    let Some(view) = &gateway.view else { return Err(format!("g{number} knows nothing of the group")) };
+    let Some(view) = &gateway.view else {
+        return Err(format!("g{number} knows nothing of the group"));
+    };
     if *view != world.raft.latest_state() {
         return Err(format!("g{number} knows an old state"));
     }
     for (agent, id) in world.ids.iter().enumerate() {
         if gateway.tunnel_availability(agent, world.now) != TunnelAvailability::Serving {
             let uplink = &world.agents[agent].uplink;
-            return Err(format!("a{agent} has no good tunnel to g{number}: {uplink:?}"));
+            return Err(format!(
+                "a{agent} has no good tunnel to g{number}: {uplink:?}"
+            ));
         }
         if let Some(until) = gateway.balancer.ejected_until(*id, world.instant()) {
-            return Err(format!("a{agent} is ejected at g{number} for {:?}", until - world.instant()));
+            return Err(format!(
+                "a{agent} is ejected at g{number} for {:?}",
+                until - world.instant()
+            ));
         }
         for resource in &world.resources {
             let candidate = gateway.candidate(view, resource, agent, *id, world.now);
@@ -59,7 +81,9 @@ fn check_gateway_recovered(world: &Simulation, gateway: &SimGateway) -> Result<(
                 && !candidate.exhausted
                 && candidate.is_member;
             if !fits {
-                return Err(format!("a{agent} does not fit {resource} at g{number}: {candidate:?}"));
+                return Err(format!(
+                    "a{agent} does not fit {resource} at g{number}: {candidate:?}"
+                ));
             }
         }
     }
@@ -82,7 +106,10 @@ pub(crate) fn check_session_after_recovery(world: &Simulation, session: u64) -> 
     match session.outcome {
         Some(SessionOutcome::Open) if session.tried.len() == 1 => Ok(()),
         Some(SessionOutcome::NoMember) if !anybody => Ok(()),
-        outcome => Err(format!("session {number} after all is well: {outcome:?}, tried {:?}", session.tried)),
+        outcome => Err(format!(
+            "session {number} after all is well: {outcome:?}, tried {:?}",
+            session.tried
+        )),
     }
 }
 
@@ -104,7 +131,11 @@ mod tests {
             ..RunConfig::without_faults()
         };
         for gateway in 0..2 {
-            setup = setup.with_fault(5_000 + 15_000 * gateway as u64, 10_000, Fault::GatewayDrains(gateway));
+            setup = setup.with_fault(
+                5_000 + 15_000 * gateway as u64,
+                10_000,
+                Fault::GatewayDrains(gateway),
+            );
         }
         Simulation::new(30, |_| setup).run().unwrap();
     }
@@ -120,7 +151,10 @@ mod tests {
             setup = setup.with_fault(
                 10_000,
                 20_000,
-                Fault::Crash { node: Node::Agent(agent), sends_reset: false },
+                Fault::Crash {
+                    node: Node::Agent(agent),
+                    sends_reset: false,
+                },
             );
         }
         Simulation::new(31, |_| setup).run().unwrap();

@@ -8,7 +8,10 @@ mod tests {
     use crate::{faults::Fault, net::Node, setup::RunConfig, simulation::Simulation};
 
     fn short_sessions() -> RunConfig {
-        RunConfig { max_session_duration: 400, ..heavy_traffic() }
+        RunConfig {
+            max_session_duration: 400,
+            ..heavy_traffic()
+        }
     }
 
     fn heavy_traffic() -> RunConfig {
@@ -33,7 +36,13 @@ mod tests {
     fn very_slow_member_gets_under_5_percent() {
         let share = traffic_share_with_fault(Fault::Slow(0), short_sessions());
         assert!(share < 0.05, "{share:.3}");
-        let share = traffic_share_with_fault(Fault::Slow(0), RunConfig { agents: 2, ..short_sessions() });
+        let share = traffic_share_with_fault(
+            Fault::Slow(0),
+            RunConfig {
+                agents: 2,
+                ..short_sessions()
+            },
+        );
         assert!(share < 0.05, "{share:.3} of two");
     }
 
@@ -42,11 +51,20 @@ mod tests {
         for policy in Policy::BALANCING {
             let share = traffic_share_with_fault(
                 Fault::FailsFast(0),
-                RunConfig { policies: vec![policy], ..heavy_traffic() },
+                RunConfig {
+                    policies: vec![policy],
+                    ..heavy_traffic()
+                },
             );
             assert!(share < 0.05, "{policy}: {share:.3}");
         }
-        let share = traffic_share_with_fault(Fault::PathDown { agent: 0, resource: 0 }, heavy_traffic());
+        let share = traffic_share_with_fault(
+            Fault::PathDown {
+                agent: 0,
+                resource: 0,
+            },
+            heavy_traffic(),
+        );
         assert!(share < 0.05, "by its way: {share:.3}");
     }
 
@@ -56,10 +74,17 @@ mod tests {
         const RUNS: u32 = 16;
         let mut shares = [0.0; 3];
         for run in 0..RUNS {
-            let gone = Fault::Crash { node: Node::Agent(0), sends_reset: true };
+            let gone = Fault::Crash {
+                node: Node::Agent(0),
+                sends_reset: true,
+            };
             let seed = 100 + u64::from(run);
             let mut world = Simulation::new(seed, |_| {
-                RunConfig { end: 112_000, ..heavy_traffic() }.with_fault(40_000, 10_000, gone)
+                RunConfig {
+                    end: 112_000,
+                    ..heavy_traffic()
+                }
+                .with_fault(40_000, 10_000, gone)
             });
             let windows = [(52_000, 56_000), (65_000, 70_000), (90_000, 110_000)];
             for (share, (from, until)) in shares.iter_mut().zip(windows) {
@@ -76,7 +101,10 @@ mod tests {
 
     #[test]
     fn sticky_callers_return_to_a_restarted_member() {
-        let gone = Fault::Crash { node: Node::Agent(0), sends_reset: true };
+        let gone = Fault::Crash {
+            node: Node::Agent(0),
+            sends_reset: true,
+        };
         let setup = RunConfig {
             policies: vec![Policy::Sticky],
             session_interval: 60,
@@ -98,7 +126,10 @@ mod tests {
         };
         let before = homes(&world, 10_000, 39_000);
         let after = homes(&world, 100_000, 138_000);
-        assert!(before.len() > 10 && before.values().all(|members| members.len() == 1), "{before:?}");
+        assert!(
+            before.len() > 10 && before.values().all(|members| members.len() == 1),
+            "{before:?}"
+        );
         let used: std::collections::BTreeSet<_> = before.values().flatten().collect();
         assert_eq!(used.len(), 3, "callers have homes at all three");
         assert_eq!(before, after);

@@ -79,7 +79,12 @@ impl Fleet {
         };
         for number in 0..outage.agents {
             let uplink = disconnected_uplink(start - INITIAL_UPTIME, &mut fleet.rng, start);
-            fleet.agents.push(FleetAgent { uplink, wake_at: None, up: [0; SLOTS], has_reconnected: false });
+            fleet.agents.push(FleetAgent {
+                uplink,
+                wake_at: None,
+                up: [0; SLOTS],
+                has_reconnected: false,
+            });
             fleet.run_uplink_commands(number, 0);
         }
         fleet
@@ -87,11 +92,15 @@ impl Fleet {
 
     pub(super) fn run_until_reconnected(mut self) -> ReconnectStats {
         while self.reconnect_times.len() < self.agents.len() {
-            let (now, event) = self.queue.pop_before(MAX_SIMULATED_TIME).expect("agents never stop to dial");
+            let (now, event) = self
+                .queue
+                .pop_before(MAX_SIMULATED_TIME)
+                .expect("agents never stop to dial");
             self.handle_event(now, event);
         }
         let at = |share: usize| {
-            self.reconnect_times[(self.agents.len() * share).div_ceil(100).max(1) - 1] - self.outage.duration
+            self.reconnect_times[(self.agents.len() * share).div_ceil(100).max(1) - 1]
+                - self.outage.duration
         };
         ReconnectStats {
             first: at(0),
@@ -125,7 +134,8 @@ impl Fleet {
                 }
                 self.run_uplink_commands(dial.agent, now);
             }
-            FleetEvent::DialTimeout(dial) if self.agents[dial.agent].up[dial.slot] == dial.epoch => {}
+            FleetEvent::DialTimeout(dial)
+                if self.agents[dial.agent].up[dial.slot] == dial.epoch => {}
             FleetEvent::DialResult(dial, false) | FleetEvent::DialTimeout(dial) => {
                 let at = self.instant_at(now);
                 let random = self.rng.next_u64();
@@ -140,7 +150,10 @@ impl Fleet {
             }
             FleetEvent::HandshakeDone(dial) => {
                 if now < dial.at + DIAL_TIMEOUT {
-                    self.queue.schedule(now + ROUND_TRIP_TIME / 2, FleetEvent::DialResult(dial, true));
+                    self.queue.schedule(
+                        now + ROUND_TRIP_TIME / 2,
+                        FleetEvent::DialResult(dial, true),
+                    );
                 }
                 let next = self.port.finish_handshake(now, dial.at + DIAL_TIMEOUT);
                 self.schedule_handshake(next);
@@ -151,13 +164,21 @@ impl Fleet {
     /// Carries out the commands of the agent's uplink, and plans its next timeout.
     fn run_uplink_commands(&mut self, number: usize, now: Us) {
         while let Some(command) = self.agents[number].uplink.poll_command() {
-            let UplinkCommand::Dial { slot, epoch, .. } = command else { continue };
-            self.dial(Dial { agent: number, slot, epoch, at: now });
+            let UplinkCommand::Dial { slot, epoch, .. } = command else {
+                continue;
+            };
+            self.dial(Dial {
+                agent: number,
+                slot,
+                epoch,
+                at: now,
+            });
         }
         let due = self.agents[number].uplink.poll_timeout();
         let due = due.map(|due| due.saturating_duration_since(self.start).as_micros() as Us);
-        if let Some(due) =
-            due.map(|due| due.max(now + 1)).filter(|due| self.agents[number].wake_at != Some(*due))
+        if let Some(due) = due
+            .map(|due| due.max(now + 1))
+            .filter(|due| self.agents[number].wake_at != Some(*due))
         {
             self.agents[number].wake_at = Some(due);
             self.queue.schedule(due, FleetEvent::Wake(number));
@@ -166,13 +187,17 @@ impl Fleet {
 
     fn dial(&mut self, dial: Dial) {
         match self.port.accept(dial) {
-            AcceptOutcome::Refused => {
-                self.queue.schedule(dial.at + ROUND_TRIP_TIME, FleetEvent::DialResult(dial, false))
-            }
+            AcceptOutcome::Refused => self.queue.schedule(
+                dial.at + ROUND_TRIP_TIME,
+                FleetEvent::DialResult(dial, false),
+            ),
             AcceptOutcome::Started { done } => self.schedule_handshake(Some((done, dial))),
             AcceptOutcome::Queued { evicted_dial } => {
                 if let Some(oldest) = evicted_dial {
-                    self.queue.schedule(dial.at + ROUND_TRIP_TIME, FleetEvent::DialResult(oldest, false));
+                    self.queue.schedule(
+                        dial.at + ROUND_TRIP_TIME,
+                        FleetEvent::DialResult(oldest, false),
+                    );
                 }
             }
         }
@@ -180,7 +205,8 @@ impl Fleet {
             let second = ((dial.at - self.outage.duration) / SECOND) as usize;
             self.dials.resize(self.dials.len().max(second + 1), 0);
             self.dials[second] += 1;
-            self.queue.schedule(dial.at + DIAL_TIMEOUT, FleetEvent::DialTimeout(dial));
+            self.queue
+                .schedule(dial.at + DIAL_TIMEOUT, FleetEvent::DialTimeout(dial));
         }
     }
 
@@ -202,14 +228,22 @@ fn disconnected_uplink(since: Instant, rng: &mut SimRng, now: Instant) -> Uplink
         let at = since + warren_core::uplink::DIAL_STAGGER * slot as u32;
         uplink.handle_timeout(at);
         while let Some(command) = uplink.poll_command() {
-            let UplinkCommand::Dial { slot, epoch, .. } = command else { continue };
+            let UplinkCommand::Dial { slot, epoch, .. } = command else {
+                continue;
+            };
             uplink.on_connected(slot, epoch, at);
             uplink.on_verified(slot, epoch, at);
         }
     }
     assert_eq!(uplink.verified_tunnel_count(), SLOTS);
     for slot in 0..SLOTS {
-        uplink.on_disconnected(slot, slot as u64 + 1, DisconnectReason::Lost, now, rng.next_u64());
+        uplink.on_disconnected(
+            slot,
+            slot as u64 + 1,
+            DisconnectReason::Lost,
+            now,
+            rng.next_u64(),
+        );
     }
     assert_eq!(uplink.verified_tunnel_count(), 0);
     uplink

@@ -41,7 +41,13 @@ pub(super) struct SimListener {
 
 impl SimListener {
     pub(super) fn new(cores: usize, listens_from: Us) -> Self {
-        Self { listens_from, free_cores: cores, waiting: VecDeque::new(), wasted: 0, evicted: 0 }
+        Self {
+            listens_from,
+            free_cores: cores,
+            waiting: VecDeque::new(),
+            wasted: 0,
+            evicted: 0,
+        }
     }
 
     pub(super) fn accept(&mut self, dial: Dial) -> AcceptOutcome {
@@ -50,11 +56,16 @@ impl SimListener {
         }
         if self.free_cores > 0 {
             self.free_cores -= 1;
-            return AcceptOutcome::Started { done: dial.at + HANDSHAKE_COST };
+            return AcceptOutcome::Started {
+                done: dial.at + HANDSHAKE_COST,
+            };
         }
         self.waiting.push_back(dial);
-        let evicted_dial =
-            if self.waiting.len() > MAX_PENDING_HANDSHAKES { self.waiting.pop_front() } else { None };
+        let evicted_dial = if self.waiting.len() > MAX_PENDING_HANDSHAKES {
+            self.waiting.pop_front()
+        } else {
+            None
+        };
         self.evicted += u64::from(evicted_dial.is_some());
         AcceptOutcome::Queued { evicted_dial }
     }

@@ -21,7 +21,10 @@ impl BundleSimulation {
     pub(super) fn open_session(&mut self) {
         let alive = |tunnel: &Tunnel| tunnel.is_ready() && tunnel.liveness() == Liveness::Alive;
         let tunnels = self.net.hosts[GATEWAY].bundle.tunnels();
-        let keys: Vec<_> = tunnels.filter(|(_, tunnel)| alive(tunnel)).map(|(key, _)| key).collect();
+        let keys: Vec<_> = tunnels
+            .filter(|(_, tunnel)| alive(tunnel))
+            .map(|(key, _)| key)
+            .collect();
         if keys.is_empty() {
             return;
         }
@@ -29,7 +32,11 @@ impl BundleSimulation {
         let id = self.next_id;
         self.next_id += self.rng.random_range(1..3);
         let now = self.net.now;
-        if self.net.hosts[GATEWAY].bundle.open(key, id, OpenRequest::resource("r"), now).is_err() {
+        if self.net.hosts[GATEWAY]
+            .bundle
+            .open(key, id, OpenRequest::resource("r"), now)
+            .is_err()
+        {
             return;
         }
         self.stats.opened += 1;
@@ -50,7 +57,9 @@ impl BundleSimulation {
 
     fn write_to(&mut self, side: usize, id: u64) {
         let small = self.rng.random_bool(0.5);
-        let len = self.rng.random_range(1..if small { 40 } else { MAX_WRITE_SIZE });
+        let len = self
+            .rng
+            .random_range(1..if small { 40 } else { MAX_WRITE_SIZE });
         let view = &mut self.sessions.get_mut(&id).unwrap().views[side];
         if view.finished || view.write_blocked {
             return;
@@ -60,16 +69,26 @@ impl BundleSimulation {
             Ok(0) => view.write_blocked = true,
             Ok(count) => view.written += count as u64,
             Err(error) => {
-                assert_eq!(error, SessionSendError::Gone, "seed {} side {side} session {id}", self.seed);
+                assert_eq!(
+                    error,
+                    SessionSendError::Gone,
+                    "seed {} side {side} session {id}",
+                    self.seed
+                );
                 self.assert_loss_was_reported(side, id);
             }
         }
     }
 
     pub(super) fn read_random(&mut self) {
-        let Some((side, id)) = self.pick_session() else { return };
+        let Some((side, id)) = self.pick_session() else {
+            return;
+        };
         let max = self.rng.random_range(1..30_000);
-        let pause = self.rng.random_bool(0.1).then(|| self.rng.random_range(0..5000));
+        let pause = self
+            .rng
+            .random_bool(0.1)
+            .then(|| self.rng.random_range(0..5000));
         let now = self.net.now;
         let view = &mut self.sessions.get_mut(&id).unwrap().views[side];
         if view.pauses_until.is_some_and(|until| now < until) {
@@ -102,7 +121,10 @@ impl BundleSimulation {
                     ours.read + bytes.len() as u64 <= theirs.written,
                     "seed {seed}: more than was written"
                 );
-                assert!(!ours.saw_eof, "seed {seed} side {side} session {id}: data after EOF");
+                assert!(
+                    !ours.saw_eof,
+                    "seed {seed} side {side} session {id}: data after EOF"
+                );
                 self.stats.bytes += bytes.len() as u64;
                 self.sessions.get_mut(&id).unwrap().views[side].read += bytes.len() as u64;
                 true
@@ -114,7 +136,10 @@ impl BundleSimulation {
                 false
             }
             RecvOutcome::WouldBlock => {
-                assert!(!ours.saw_eof, "seed {seed} side {side} session {id}: blocked after EOF");
+                assert!(
+                    !ours.saw_eof,
+                    "seed {seed} side {side} session {id}: blocked after EOF"
+                );
                 self.sessions.get_mut(&id).unwrap().views[side].read_blocked = true;
                 false
             }
@@ -151,12 +176,19 @@ impl BundleSimulation {
 
     /// Resets a session, or releases it early.
     pub(super) fn abort_random(&mut self) {
-        let Some((side, id)) = self.pick_session() else { return };
+        let Some((side, id)) = self.pick_session() else {
+            return;
+        };
         if self.rng.random_bool(0.5) {
             self.sessions.get_mut(&id).unwrap().views[side].aborted = true;
-            let reason =
-                if side == GATEWAY { ResetReason::CallerDisconnected } else { ResetReason::TargetReset };
-            self.net.hosts[side].bundle.reset(id, reason, "reset by the application");
+            let reason = if side == GATEWAY {
+                ResetReason::CallerDisconnected
+            } else {
+                ResetReason::TargetReset
+            };
+            self.net.hosts[side]
+                .bundle
+                .reset(id, reason, "reset by the application");
         }
         self.release(side, id);
     }
@@ -178,14 +210,23 @@ impl BundleSimulation {
 
     pub(super) fn usable_sessions(&self, side: usize) -> Vec<u64> {
         let accepted = |record: &SessionRecord| side == GATEWAY || record.answered.is_some();
-        let usable = self.sessions.values().filter(|record| record.views[side].held && accepted(record));
+        let usable = self
+            .sessions
+            .values()
+            .filter(|record| record.views[side].held && accepted(record));
         usable.map(|record| record.id).collect()
     }
 
     /// Lets the agent's application answer pending opens promptly, late or never.
     fn answer_pending_opens(&mut self) {
-        let pending = |record: &&SessionRecord| record.views[AGENT].held && record.answered.is_none();
-        let pending: Vec<u64> = self.sessions.values().filter(pending).map(|record| record.id).collect();
+        let pending =
+            |record: &&SessionRecord| record.views[AGENT].held && record.answered.is_none();
+        let pending: Vec<u64> = self
+            .sessions
+            .values()
+            .filter(pending)
+            .map(|record| record.id)
+            .collect();
         for id in pending {
             // Some opens are never answered, so that they time out.
             let slow = id % 16 == 0 && !self.winding_down;
@@ -215,8 +256,12 @@ impl BundleSimulation {
             let finished = |record: &&SessionRecord| {
                 record.views[side].held && (record.views[side].lost || record.views[side].is_done())
             };
-            let finished: Vec<u64> =
-                self.sessions.values().filter(finished).map(|record| record.id).collect();
+            let finished: Vec<u64> = self
+                .sessions
+                .values()
+                .filter(finished)
+                .map(|record| record.id)
+                .collect();
             for id in finished {
                 let done = self.sessions[&id].views[side].is_done();
                 let lost = self.sessions[&id].views[side].lost;
@@ -238,8 +283,14 @@ impl BundleSimulation {
             TunnelEvent::Incoming { session, .. } => {
                 let record = self.sessions.get_mut(&session).unwrap();
                 record.offered += 1;
-                assert_eq!(record.offered, 1, "seed {seed} session {session}: offered again");
-                assert!(!record.open_not_received, "seed {seed} session {session}: offered after all");
+                assert_eq!(
+                    record.offered, 1,
+                    "seed {seed} session {session}: offered again"
+                );
+                assert!(
+                    !record.open_not_received,
+                    "seed {seed} session {session}: offered after all"
+                );
                 record.views[AGENT].held = true;
             }
             TunnelEvent::Readable { session } => {
@@ -248,7 +299,11 @@ impl BundleSimulation {
             TunnelEvent::Writable { session } => {
                 self.sessions.get_mut(&session).unwrap().views[side].write_blocked = false
             }
-            TunnelEvent::Opened { session, result: OpenResult::Ok, .. } => {
+            TunnelEvent::Opened {
+                session,
+                result: OpenResult::Ok,
+                ..
+            } => {
                 let record = self.sessions.get_mut(&session).unwrap();
                 let accepted = record.answered.is_some_and(|(_, accepted)| accepted);
                 assert!(
@@ -257,18 +312,29 @@ impl BundleSimulation {
                 );
                 record.opened = true;
             }
-            TunnelEvent::Opened { session, result, detail } => {
+            TunnelEvent::Opened {
+                session,
+                result,
+                detail,
+            } => {
                 let cause = self.classify_open_failure(session, result);
                 let description = format!("{result}: {detail}");
                 self.record_loss(side, session, cause, &description);
             }
-            TunnelEvent::Reset { session, reason, detail, by_peer } => {
+            TunnelEvent::Reset {
+                session,
+                reason,
+                detail,
+                by_peer,
+            } => {
                 if !self.sessions[&session].views[side].held {
                     return;
                 }
                 let cause = self.classify_reset(&observed, session, reason, by_peer);
-                let description =
-                    format!("reset {reason} by_peer {by_peer} line {:?}: {detail}", observed.link);
+                let description = format!(
+                    "reset {reason} by_peer {by_peer} line {:?}: {detail}",
+                    observed.link
+                );
                 self.record_loss(side, session, cause, &description);
             }
             TunnelEvent::Resumed { .. } => self.stats.resumed += 1,

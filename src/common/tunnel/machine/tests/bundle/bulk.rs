@@ -23,7 +23,10 @@ const TRANSFER_LEN: u64 = 700_000;
 
 /// Two processes with one tunnel, link 0, whose RTT is known.
 fn network(latency: Duration, seed: u64) -> SimNetwork {
-    let config = || Config { max_bulk_connections: 6, ..Config::default() };
+    let config = || Config {
+        max_bulk_connections: 6,
+        ..Config::default()
+    };
     let mut net = SimNetwork::new([config(), config()], seed);
     net.dial(0, [latency; 2], [Duration::ZERO; 2]);
     net.advance_time(100 * MS);
@@ -34,7 +37,12 @@ impl SimNetwork {
     fn dial_bulk(&mut self, latency: Duration) -> usize {
         // The simulated gateway would fence an older connection in the same slot.
         let slot = 100 + self.links.len() as u16;
-        self.dial_with_features(slot, Hello::BULK_CONNECTION, [latency; 2], [Duration::ZERO, 3 * MS])
+        self.dial_with_features(
+            slot,
+            Hello::BULK_CONNECTION,
+            [latency; 2],
+            [Duration::ZERO, 3 * MS],
+        )
     }
 
     fn establish(&mut self, ids: std::ops::RangeInclusive<u64>) {
@@ -67,7 +75,10 @@ fn demand_depends_on_path_and_reaches_the_dialing_side() {
         for sender in SIDES {
             let mut net = network(latency, 0);
             net.with_tunnel(sender, 0, |tunnel| {
-                tunnel.set_sender_path(SenderPath { uses_bbr, tcp_rtt: None })
+                tunnel.set_sender_path(SenderPath {
+                    uses_bbr,
+                    tcp_rtt: None,
+                })
             });
             net.establish(1..=3);
             (1..=3).for_each(|id| net.send_all(sender, id, len));
@@ -96,8 +107,14 @@ fn small_messages_pass_a_stalled_transfer_and_idle_connections_close() {
     net.send_all(AGENT, 1, 200_000);
     net.send(AGENT, 2, 0, 100);
     net.advance_time(2 * LATENCY);
-    assert_eq!((net.read(GATEWAY, 1).len(), net.read(GATEWAY, 2).len()), (0, 100));
-    assert!(net.links[0].pipes[AGENT].arrived() - before < 1000, "bulk data used the tunnel");
+    assert_eq!(
+        (net.read(GATEWAY, 1).len(), net.read(GATEWAY, 2).len()),
+        (0, 100)
+    );
+    assert!(
+        net.links[0].pipes[AGENT].arrived() - before < 1000,
+        "bulk data used the tunnel"
+    );
 
     // The silent connection is replaced by the tunnel, and no session notices.
     net.advance_time(6000 * MS);
@@ -108,7 +125,10 @@ fn small_messages_pass_a_stalled_transfer_and_idle_connections_close() {
     net.advance_time(1000 * MS);
     assert_eq!(SIDES.map(|side| net.counts(side).open), [6; 2], "the limit");
     net.advance_time(20_000 * MS);
-    assert_eq!(SIDES.map(|side| net.counts(side)), [BulkCounts::default(); 2]);
+    assert_eq!(
+        SIDES.map(|side| net.counts(side)),
+        [BulkCounts::default(); 2]
+    );
 }
 
 #[test]
@@ -118,26 +138,58 @@ fn bulk_connections_close_with_the_last_tunnel() {
     net.advance_time(100 * MS);
     assert_eq!(net.counts(GATEWAY).open, 1);
     net.close(GATEWAY, 0, CloseReason::Revoked);
-    assert_eq!(net.with_tunnel(GATEWAY, bulk, |connection| connection.is_ended()), Some(true));
+    assert_eq!(
+        net.with_tunnel(GATEWAY, bulk, |connection| connection.is_ended()),
+        Some(true)
+    );
 }
 
 #[test]
 fn violations_end_only_the_bulk_connection() {
-    let data = |offset| Frame::Data { session: 1, offset, bytes: Bytes::from_static(b"x") };
+    let data = |offset| Frame::Data {
+        session: 1,
+        offset,
+        bytes: Bytes::from_static(b"x"),
+    };
     let violation = |source| ProtocolError::Session { session: 1, source };
     let limit = u64::from(Config::default().initial_window);
     for (frames, expected) in [
         (
-            vec![Frame::Open { session: 9, request: OpenRequest::echo() }],
+            vec![Frame::Open {
+                session: 9,
+                request: OpenRequest::echo(),
+            }],
             ProtocolError::ConnectionKind("open"),
         ),
         (
-            vec![Frame::Data { session: 9, offset: 0, bytes: Bytes::from_static(b"x") }],
-            ProtocolError::NeverOpened { frame: "data", session: 9 },
+            vec![Frame::Data {
+                session: 9,
+                offset: 0,
+                bytes: Bytes::from_static(b"x"),
+            }],
+            ProtocolError::NeverOpened {
+                frame: "data",
+                session: 9,
+            },
         ),
-        (vec![Frame::BulkAck { received: 1 }], ProtocolError::BulkAck { received: 1, sent: 0 }),
-        (vec![data(limit)], violation(SessionViolation::OverWindow { end: limit + 1, limit })),
-        ((1..1000).map(|n| data(2 * n)).collect(), violation(SessionViolation::Fragments { max: 190 })),
+        (
+            vec![Frame::BulkAck { received: 1 }],
+            ProtocolError::BulkAck {
+                received: 1,
+                sent: 0,
+            },
+        ),
+        (
+            vec![data(limit)],
+            violation(SessionViolation::OverWindow {
+                end: limit + 1,
+                limit,
+            }),
+        ),
+        (
+            (1..1000).map(|n| data(2 * n)).collect(),
+            violation(SessionViolation::Fragments { max: 190 }),
+        ),
     ] {
         let mut net = network(LATENCY, 0);
         net.establish(1..=1);
@@ -145,11 +197,15 @@ fn violations_end_only_the_bulk_connection() {
         net.advance_time(100 * MS);
         let key = net.key(AGENT, bulk).unwrap();
         let now = net.now;
-        let result =
-            frames.into_iter().try_for_each(|frame| net.hosts[AGENT].bundle.handle_frame(key, frame, now));
+        let result = frames
+            .into_iter()
+            .try_for_each(|frame| net.hosts[AGENT].bundle.handle_frame(key, frame, now));
         assert_eq!(result, Err(expected));
         net.advance_time(100 * MS);
-        assert_eq!((net.counts(AGENT).open, net.take_resets(AGENT)), (0, vec![]));
+        assert_eq!(
+            (net.counts(AGENT).open, net.take_resets(AGENT)),
+            (0, vec![])
+        );
     }
 }
 
@@ -172,7 +228,10 @@ impl Endpoint {
         }
         if !self.is_write_blocked && self.written < TRANSFER_LEN {
             let max: u64 = [100, 20_000, 60_000][net.rng.random_range(0..3)];
-            let len = net.rng.random_range(1..max).min(TRANSFER_LEN - self.written);
+            let len = net
+                .rng
+                .random_range(1..max)
+                .min(TRANSFER_LEN - self.written);
             let count = net.send(side, id, self.written, len as usize);
             self.written += count as u64;
             self.is_write_blocked = count == 0;
@@ -184,7 +243,11 @@ impl Endpoint {
             match net.recv(side, id) {
                 RecvOutcome::Bytes(bytes) => {
                     let is_correct = bytes == pattern(id, 1 - side, self.read, bytes.len());
-                    assert!(is_correct, "{}: wrong bytes in session {id}: {self:?}", net.label);
+                    assert!(
+                        is_correct,
+                        "{}: wrong bytes in session {id}: {self:?}",
+                        net.label
+                    );
                     self.read += bytes.len() as u64;
                 }
                 RecvOutcome::WouldBlock => self.is_read_blocked = true,
@@ -193,7 +256,11 @@ impl Endpoint {
             }
         }
         if self.saw_eof && self.written == TRANSFER_LEN {
-            assert_eq!(self.read, TRANSFER_LEN, "{}: premature EOF in session {id}", net.label);
+            assert_eq!(
+                self.read, TRANSFER_LEN,
+                "{}: premature EOF in session {id}",
+                net.label
+            );
             net.release(side, id);
             self.is_released = true;
         }
@@ -210,7 +277,11 @@ fn inject_fault(net: &mut SimNetwork, tunnel: &mut usize, may_break_tunnel: bool
         if !may_break_tunnel {
             return;
         }
-        *tunnel = net.dial(net.links.len() as u16 + 1000, [LATENCY; 2], [Duration::ZERO; 2]);
+        *tunnel = net.dial(
+            net.links.len() as u16 + 1000,
+            [LATENCY; 2],
+            [Duration::ZERO; 2],
+        );
         let head_start = net.rng.random_range(0..30u32);
         net.advance_time(MS * head_start);
     }
@@ -254,16 +325,26 @@ fn transfers_survive_reordering_and_random_failures() {
                         own[session as usize - 1].is_usable = true;
                         opened += 1;
                     }
-                    TunnelEvent::Readable { session } => own[session as usize - 1].is_read_blocked = false,
-                    TunnelEvent::Writable { session } => own[session as usize - 1].is_write_blocked = false,
+                    TunnelEvent::Readable { session } => {
+                        own[session as usize - 1].is_read_blocked = false
+                    }
+                    TunnelEvent::Writable { session } => {
+                        own[session as usize - 1].is_write_blocked = false
+                    }
                     TunnelEvent::Reset { .. } => panic!("seed {seed}: {:?}", observed.event),
                     _ => {}
                 }
             }
             for side in SIDES {
-                (1..).zip(&mut endpoints[side]).for_each(|(id, endpoint)| endpoint.step(&mut net, side, id));
+                (1..)
+                    .zip(&mut endpoints[side])
+                    .for_each(|(id, endpoint)| endpoint.step(&mut net, side, id));
             }
-            if endpoints.iter().flatten().all(|endpoint| endpoint.is_released) {
+            if endpoints
+                .iter()
+                .flatten()
+                .all(|endpoint| endpoint.is_released)
+            {
                 break;
             }
             let counts = net.counts(AGENT);
@@ -277,13 +358,26 @@ fn transfers_survive_reordering_and_random_failures() {
             net.advance_time(if step < 300 { 5 * MS } else { 50 * MS });
         }
         assert!(
-            endpoints.iter().flatten().all(|endpoint| endpoint.is_released),
+            endpoints
+                .iter()
+                .flatten()
+                .all(|endpoint| endpoint.is_released),
             "seed {seed}: {endpoints:#?}"
         );
         net.advance_time(40_000 * MS);
         net.assert_no_leaks();
-        assert_eq!(SIDES.map(|side| net.counts(side)), [BulkCounts::default(); 2], "seed {seed}");
-        bulk_bytes += bulk_links.iter().map(|link| net.links[*link].pipes[AGENT].arrived()).sum::<u64>();
+        assert_eq!(
+            SIDES.map(|side| net.counts(side)),
+            [BulkCounts::default(); 2],
+            "seed {seed}"
+        );
+        bulk_bytes += bulk_links
+            .iter()
+            .map(|link| net.links[*link].pipes[AGENT].arrived())
+            .sum::<u64>();
     }
-    assert!(bulk_bytes > seeds * TRANSFER_LEN, "bulk connections carried only {bulk_bytes} bytes");
+    assert!(
+        bulk_bytes > seeds * TRANSFER_LEN,
+        "bulk connections carried only {bulk_bytes} bytes"
+    );
 }

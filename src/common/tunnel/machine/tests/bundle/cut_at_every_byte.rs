@@ -39,7 +39,10 @@ impl RequestResponse {
         while let Some(ObservedEvent { side, event, .. }) = net.events.pop_front() {
             match event {
                 TunnelEvent::Incoming { .. } => {
-                    assert!(!std::mem::replace(&mut self.answered, true), "offered twice");
+                    assert!(
+                        !std::mem::replace(&mut self.answered, true),
+                        "offered twice"
+                    );
                     net.hosts[AGENT].bundle.accept(1);
                     assert_eq!(net.send(AGENT, 1, 0, RESPONSE_LEN), RESPONSE_LEN);
                     net.finish(AGENT, 1);
@@ -77,7 +80,13 @@ impl RequestResponse {
     }
 
     fn assert_complete(&self, net: &SimNetwork) {
-        assert_eq!(self.received, [pattern(1, AGENT, 0, RESPONSE_LEN), pattern(1, GATEWAY, 0, REQUEST_LEN)]);
+        assert_eq!(
+            self.received,
+            [
+                pattern(1, AGENT, 0, RESPONSE_LEN),
+                pattern(1, GATEWAY, 0, REQUEST_LEN)
+            ]
+        );
         assert_eq!(self.ended, [true; 2]);
         net.assert_no_leaks();
     }
@@ -122,13 +131,22 @@ fn run_with_cut(limits: [u64; 2], detected_after: [Duration; 2]) -> Option<()> {
 #[test]
 fn exchange_survives_connection_loss_at_every_byte() {
     let [request_len, answered] = wire_lengths();
-    assert!(request_len > 100 && answered > 100, "{request_len} {answered}");
+    assert!(
+        request_len > 100 && answered > 100,
+        "{request_len} {answered}"
+    );
     let mut survived = 0;
-    let delays = [[Duration::ZERO; 2], [Duration::ZERO, S], [S, Duration::ZERO], [50 * MS; 2]];
+    let delays = [
+        [Duration::ZERO; 2],
+        [Duration::ZERO, S],
+        [S, Duration::ZERO],
+        [50 * MS; 2],
+    ];
     for detected_after in delays {
         // Breaks one direction at each byte with the other unlimited, then both at the same byte.
-        let one_way =
-            (0..=request_len).map(|at| [at, u64::MAX]).chain((0..=answered).map(|at| [u64::MAX, at]));
+        let one_way = (0..=request_len)
+            .map(|at| [at, u64::MAX])
+            .chain((0..=answered).map(|at| [u64::MAX, at]));
         let both = (0..=request_len.max(answered)).map(|at| [at, at]);
         for limits in one_way.chain(both) {
             let caught = std::panic::catch_unwind(|| run_with_cut(limits, detected_after));

@@ -66,8 +66,10 @@ impl SimNetwork {
                 break;
             };
             self.links[link].ends[side].decoder.push(bytes);
-            while let Some(frame) =
-                self.links[link].ends[side].decoder.next_frame().expect("the network changes no bytes")
+            while let Some(frame) = self.links[link].ends[side]
+                .decoder
+                .next_frame()
+                .expect("the network changes no bytes")
             {
                 self.handle_frame(side, link, frame);
             }
@@ -79,7 +81,11 @@ impl SimNetwork {
         let now = self.now;
         let label = &self.label;
         let assert_ok = |result: Result<(), ProtocolError>| {
-            assert_eq!(result, Ok(()), "{label}: side {side} reported a protocol violation");
+            assert_eq!(
+                result,
+                Ok(()),
+                "{label}: side {side} reported a protocol violation"
+            );
         };
         let joins_after = self.links[link].pipes[1 - side].joins_after();
         let end = &mut self.links[link].ends[side];
@@ -94,13 +100,17 @@ impl SimNetwork {
                 }
             }
             LinkStage::Negotiated(_, frames, _) => frames.push(frame),
-            LinkStage::Joined(key) => assert_ok(self.hosts[side].bundle.handle_frame(*key, frame, now)),
+            LinkStage::Joined(key) => {
+                assert_ok(self.hosts[side].bundle.handle_frame(*key, frame, now))
+            }
             LinkStage::Stopped => {}
         }
     }
 
     fn detect_disconnect(&mut self, side: usize, link: usize) -> bool {
-        let detected = self.links[link].ends[side].detects_loss_at.is_some_and(|at| at <= self.now);
+        let detected = self.links[link].ends[side]
+            .detects_loss_at
+            .is_some_and(|at| at <= self.now);
         if detected {
             self.handle_connection_lost(side, link, "connection reset");
         }
@@ -130,7 +140,8 @@ impl SimNetwork {
         if !matches!(&end.stage, LinkStage::Negotiated(_, _, at) if *at <= now) {
             return false;
         }
-        let LinkStage::Negotiated(tunnel, frames, _) = std::mem::replace(&mut end.stage, LinkStage::Stopped)
+        let LinkStage::Negotiated(tunnel, frames, _) =
+            std::mem::replace(&mut end.stage, LinkStage::Stopped)
         else {
             return false;
         };
@@ -155,7 +166,9 @@ impl SimNetwork {
         same.retain(|link| self.key(GATEWAY, *link).is_some());
         same.pop();
         for link in same {
-            self.with_tunnel(GATEWAY, link, |tunnel| tunnel.close(CloseReason::Fenced, "superseded"));
+            self.with_tunnel(GATEWAY, link, |tunnel| {
+                tunnel.close(CloseReason::Fenced, "superseded")
+            });
         }
     }
 
@@ -177,7 +190,9 @@ impl SimNetwork {
     }
 
     fn transmit(&mut self, side: usize, link: usize) -> bool {
-        let Self { now, shape, rng, .. } = self;
+        let Self {
+            now, shape, rng, ..
+        } = self;
         let now = *now;
         let shape = *shape;
         if self.links[link].pipes[side].bytes_in_flight() >= shape.max_in_flight {
@@ -188,7 +203,9 @@ impl SimNetwork {
             LinkStage::Handshaking(tunnel) => tunnel.poll_transmit(now, 4096, &mut out),
             LinkStage::Joined(key) => {
                 let max = rng.random_range(shape.max_batch / 8..=shape.max_batch);
-                self.hosts[side].bundle.poll_transmit(*key, now, max, &mut out)
+                self.hosts[side]
+                    .bundle
+                    .poll_transmit(*key, now, max, &mut out)
             }
             LinkStage::Negotiated(..) | LinkStage::Stopped => 0,
         };
@@ -197,7 +214,11 @@ impl SimNetwork {
             while !bytes.is_empty() {
                 let whole = bytes.len() <= shape.max_chunk && shape.max_chunk == usize::MAX;
                 let max = shape.max_chunk.min(bytes.len());
-                let len = if whole { max } else { self.rng.random_range(1..=max) };
+                let len = if whole {
+                    max
+                } else {
+                    self.rng.random_range(1..=max)
+                };
                 let chunk: Bytes = bytes.split_to(len);
                 let late = if self.rng.random_bool(shape.delay_probability) {
                     self.rng.random_range(0..20)
@@ -212,9 +233,14 @@ impl SimNetwork {
 
     /// Stops the driver of an ended tunnel once its last frame is sent or the close timeout has passed.
     fn stop_driver_if_closed(&mut self, side: usize, link: usize) -> bool {
-        let Some(key) = self.key(side, link) else { return false };
+        let Some(key) = self.key(side, link) else {
+            return false;
+        };
         let Some(tunnel) = self.hosts[side].bundle.tunnel(key) else {
-            panic!("{}: side {side} removed a tunnel whose driver is running", self.label);
+            panic!(
+                "{}: side {side} removed a tunnel whose driver is running",
+                self.label
+            );
         };
         if !tunnel.is_ended() {
             return false;
@@ -222,7 +248,9 @@ impl SimNetwork {
         let closed = tunnel.is_closed();
         let now = self.now;
         let close_timeout = self.hosts[side].config.close_timeout;
-        let deadline = *self.links[link].ends[side].stop_deadline.get_or_insert(now + close_timeout);
+        let deadline = *self.links[link].ends[side]
+            .stop_deadline
+            .get_or_insert(now + close_timeout);
         let stops = closed || deadline <= now;
         if stops {
             self.stop_driver(side, link);

@@ -30,13 +30,22 @@ impl SimNetwork {
 
     pub(super) fn take_resets(&mut self, side: usize) -> Vec<ResetReason> {
         let events = self.take_events(side).into_iter();
-        let reset = |event| if let TunnelEvent::Reset { reason, .. } = event { Some(reason) } else { None };
+        let reset = |event| {
+            if let TunnelEvent::Reset { reason, .. } = event {
+                Some(reason)
+            } else {
+                None
+            }
+        };
         events.filter_map(reset).collect()
     }
 
     pub(super) fn open(&mut self, link: usize, id: u64) {
         let key = self.key(GATEWAY, link).unwrap();
-        self.hosts[GATEWAY].bundle.open(key, id, OpenRequest::resource("r"), self.now).unwrap();
+        self.hosts[GATEWAY]
+            .bundle
+            .open(key, id, OpenRequest::resource("r"), self.now)
+            .unwrap();
     }
 
     /// Opens a session, accepts it, and discards the resulting events.
@@ -49,7 +58,10 @@ impl SimNetwork {
     }
 
     pub(super) fn send(&mut self, side: usize, id: u64, offset: u64, len: usize) -> usize {
-        self.hosts[side].bundle.send(id, &mut pattern(id, side, offset, len)).unwrap()
+        self.hosts[side]
+            .bundle
+            .send(id, &mut pattern(id, side, offset, len))
+            .unwrap()
     }
 
     pub(super) fn recv(&mut self, side: usize, id: u64) -> RecvOutcome {
@@ -75,7 +87,11 @@ impl SimNetwork {
     #[track_caller]
     pub(super) fn assert_no_leaks(&self) {
         for side in SIDES {
-            assert!(self.leaked_resources(side).is_empty(), "side {side}: {:?}", self.leaked_resources(side));
+            assert!(
+                self.leaked_resources(side).is_empty(),
+                "side {side}: {:?}",
+                self.leaked_resources(side)
+            );
         }
     }
 }

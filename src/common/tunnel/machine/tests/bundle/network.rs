@@ -91,7 +91,10 @@ impl SimNetwork {
         let [gateway, agent] = configs;
         Self {
             now: Instant::now(),
-            hosts: [SimHost::new(gateway, TunnelRole::Gateway), SimHost::new(agent, TunnelRole::Agent)],
+            hosts: [
+                SimHost::new(gateway, TunnelRole::Gateway),
+                SimHost::new(agent, TunnelRole::Agent),
+            ],
             links: Vec::new(),
             events: VecDeque::new(),
             rng: StdRng::seed_from_u64(seed),
@@ -112,7 +115,12 @@ impl SimNetwork {
 
     /// Connects the agent and returns the link. Each side joins its bundle `joins_after` receiving the
     /// other's hello.
-    pub(super) fn dial(&mut self, slot: u16, latency: [Duration; 2], joins_after: [Duration; 2]) -> usize {
+    pub(super) fn dial(
+        &mut self,
+        slot: u16,
+        latency: [Duration; 2],
+        joins_after: [Duration; 2],
+    ) -> usize {
         self.dial_with_features(slot, 0, latency, joins_after)
     }
 
@@ -127,9 +135,20 @@ impl SimNetwork {
         let connection_seq = self.links.len() as u64 + 1;
         let ends = SIDES.map(|side| {
             let host = &self.hosts[side];
-            let role = if side == GATEWAY { TunnelRole::Gateway } else { TunnelRole::Agent };
-            let hello = Hello::new(side as u64 + 1, if side == AGENT { connection_seq } else { 0 }, slot);
-            let hello = Hello { features: if side == AGENT { features } else { 0 }, ..hello };
+            let role = if side == GATEWAY {
+                TunnelRole::Gateway
+            } else {
+                TunnelRole::Agent
+            };
+            let hello = Hello::new(
+                side as u64 + 1,
+                if side == AGENT { connection_seq } else { 0 },
+                slot,
+            );
+            let hello = Hello {
+                features: if side == AGENT { features } else { 0 },
+                ..hello
+            };
             let budget = host.budget.child(host.config.budget);
             let tunnel = Tunnel::new(host.config.clone(), role, hello, budget, self.now);
             LinkEnd {
@@ -139,7 +158,10 @@ impl SimNetwork {
                 stop_deadline: None,
             }
         });
-        let pipes = [Pipe::new(latency[0], joins_after[1]), Pipe::new(latency[1], joins_after[0])];
+        let pipes = [
+            Pipe::new(latency[0], joins_after[1]),
+            Pipe::new(latency[1], joins_after[0]),
+        ];
         self.links.push(SimLink {
             slot,
             ends,
@@ -161,7 +183,11 @@ impl SimNetwork {
 
     /// Connects a link that the gateway has joined, while the agent has only received the hello.
     pub(super) fn connect_gateway_side_only(&mut self, slot: u16) -> usize {
-        let link = self.dial(slot, [Duration::ZERO; 2], [Duration::ZERO, Duration::from_secs(1)]);
+        let link = self.dial(
+            slot,
+            [Duration::ZERO; 2],
+            [Duration::ZERO, Duration::from_secs(1)],
+        );
         self.run_until_idle();
         assert!(self.key(GATEWAY, link).is_some() && self.key(AGENT, link).is_none());
         link
@@ -193,7 +219,8 @@ impl SimNetwork {
         self.links[link].broken = true;
         for side in SIDES {
             self.links[link].pipes[side].drop_in_flight();
-            self.links[link].ends[side].detects_loss_at = detected_after[side].map(|after| self.now + after);
+            self.links[link].ends[side].detects_loss_at =
+                detected_after[side].map(|after| self.now + after);
         }
     }
 
@@ -207,7 +234,9 @@ impl SimNetwork {
         if !reason.allows_resume() {
             self.links[link].closed_permanently_at = Some(self.now);
         }
-        self.with_tunnel(side, link, |tunnel| tunnel.close(reason, "closed by the test"));
+        self.with_tunnel(side, link, |tunnel| {
+            tunnel.close(reason, "closed by the test")
+        });
     }
 
     /// Whether this side's driver for the link is still running.
@@ -224,7 +253,10 @@ impl SimNetwork {
                 .and_then(|key| self.hosts[side].bundle.tunnel(key))
                 .is_some_and(|tunnel| tunnel.is_ready() && tunnel.liveness() == Liveness::Alive)
         };
-        let since = state.joined_at.max(state.pipes[0].flows_since()).max(state.pipes[1].flows_since());
+        let since = state
+            .joined_at
+            .max(state.pipes[0].flows_since())
+            .max(state.pipes[1].flows_since());
         flows && SIDES.into_iter().all(ready) && since.is_some_and(|since| self.now >= since + time)
     }
 
@@ -268,21 +300,37 @@ impl SimNetwork {
                     LinkStage::Handshaking(tunnel) => due.extend(tunnel.poll_timeout()),
                     LinkStage::Negotiated(_, _, at) => due.push(*at),
                     LinkStage::Joined(key) => {
-                        due.extend(self.hosts[side].bundle.tunnel(*key).and_then(Tunnel::poll_timeout));
+                        due.extend(
+                            self.hosts[side]
+                                .bundle
+                                .tunnel(*key)
+                                .and_then(Tunnel::poll_timeout),
+                        );
                     }
                     LinkStage::Stopped => {}
                 }
             }
         }
-        due.extend(self.hosts.iter().filter_map(|host| host.bundle.next_parked_deadline()));
+        due.extend(
+            self.hosts
+                .iter()
+                .filter_map(|host| host.bundle.next_parked_deadline()),
+        );
         due.into_iter().min()
     }
 
     pub(super) fn collect_events(&mut self, side: usize, link: usize) {
-        let Some(key) = self.key(side, link) else { return };
+        let Some(key) = self.key(side, link) else {
+            return;
+        };
         while let Some(event) = self.hosts[side].bundle.poll_tunnel_event(key) {
             if !matches!(event, TunnelEvent::RoundTrip { .. }) {
-                self.events.push_back(ObservedEvent { side, link: Some(link), no_live_tunnel: false, event });
+                self.events.push_back(ObservedEvent {
+                    side,
+                    link: Some(link),
+                    no_live_tunnel: false,
+                    event,
+                });
             }
         }
         self.collect_parked_events(side);
@@ -291,22 +339,34 @@ impl SimNetwork {
     /// Collects the pending events of all state machines.
     pub(super) fn collect_all_events(&mut self) {
         for link in 0..self.links.len() {
-            SIDES.into_iter().for_each(|side| self.collect_events(side, link));
+            SIDES
+                .into_iter()
+                .for_each(|side| self.collect_events(side, link));
         }
     }
 
     pub(super) fn collect_parked_events(&mut self, side: usize) {
         let bundle = &mut self.hosts[side].bundle;
-        let no_live_tunnel = !bundle.tunnels().any(|(_, tunnel)| tunnel.liveness() == Liveness::Alive);
+        let no_live_tunnel = !bundle
+            .tunnels()
+            .any(|(_, tunnel)| tunnel.liveness() == Liveness::Alive);
         while let Some(event) = bundle.poll_event() {
-            self.events.push_back(ObservedEvent { side, link: None, no_live_tunnel, event });
+            self.events.push_back(ObservedEvent {
+                side,
+                link: None,
+                no_live_tunnel,
+                event,
+            });
         }
     }
 
     /// The nonzero counts of sessions, bytes and window growth that a process still holds.
     pub(super) fn leaked_resources(&self, side: usize) -> BTreeMap<&'static str, usize> {
         let SimHost { bundle, budget, .. } = &self.hosts[side];
-        let sessions = bundle.tunnels().map(|(_, tunnel)| tunnel.session_count()).sum();
+        let sessions = bundle
+            .tunnels()
+            .map(|(_, tunnel)| tunnel.session_count())
+            .sum();
         BTreeMap::from([
             ("sessions", sessions),
             ("parked", bundle.parked_count()),
@@ -324,6 +384,10 @@ impl SimHost {
     fn new(config: Config, role: TunnelRole) -> Self {
         let budget = Budget::new(config.budget.saturating_mul(2));
         let bundle = Bundle::new(config.clone(), role);
-        Self { bundle, budget, config }
+        Self {
+            bundle,
+            budget,
+            config,
+        }
     }
 }

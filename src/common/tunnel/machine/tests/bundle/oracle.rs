@@ -72,14 +72,21 @@ impl BundleSimulation {
         reason: ResetReason,
         by_peer: bool,
     ) -> Option<LossCause> {
-        let ObservedEvent { side, link, no_live_tunnel, .. } = *observed;
+        let ObservedEvent {
+            side,
+            link,
+            no_live_tunnel,
+            ..
+        } = *observed;
         let record = &self.sessions[&id];
         let ours = &record.views[side];
         let theirs = &record.views[1 - side];
         let refused = record.answered.is_some_and(|(_, accepted)| !accepted);
         let lost = theirs.lost;
         match (reason, by_peer) {
-            (ResetReason::CallerDisconnected | ResetReason::TargetReset, true) if theirs.aborted => {
+            (ResetReason::CallerDisconnected | ResetReason::TargetReset, true)
+                if theirs.aborted =>
+            {
                 Some(LossCause::Aborted)
             }
             (ResetReason::CallerDisconnected | ResetReason::TargetReset, true) if lost => {
@@ -99,7 +106,9 @@ impl BundleSimulation {
             (ResetReason::TunnelLost | ResetReason::Revoked, false) if link.is_some() => link
                 .filter(|line| self.net.links[*line].closed_permanently_at.is_some())
                 .map(|_| LossCause::Closed),
-            (ResetReason::TunnelLost, false) if no_live_tunnel && self.is_open_without_data(side, id) => {
+            (ResetReason::TunnelLost, false)
+                if no_live_tunnel && self.is_open_without_data(side, id) =>
+            {
                 Some(LossCause::OpenWithoutData)
             }
             (ResetReason::TunnelLost, false) if theirs.aborted => Some(LossCause::Aborted),
@@ -118,17 +127,23 @@ impl BundleSimulation {
         let record = &self.sessions[&id];
         let config = &self.net.hosts[GATEWAY].config;
         match result {
-            OpenResult::Refused => {
-                record.answered.filter(|(_, accepted)| !accepted).map(|_| LossCause::Aborted)
+            OpenResult::Refused => record
+                .answered
+                .filter(|(_, accepted)| !accepted)
+                .map(|_| LossCause::Aborted),
+            OpenResult::Busy => {
+                (self.has_tight_limits && record.offered == 0).then_some(LossCause::Busy)
             }
-            OpenResult::Busy => (self.has_tight_limits && record.offered == 0).then_some(LossCause::Busy),
             // The open never arrived, or the agent's application released it without an answer.
             OpenResult::Internal if record.offered == 0 => Some(LossCause::OpenNotReceived),
             OpenResult::Internal => record.views[AGENT].aborted.then_some(LossCause::Aborted),
             OpenResult::Timeout => {
-                let in_time = self.net.now < record.opened_at + Duration::from_secs(5) + config.open_grace;
+                let in_time =
+                    self.net.now < record.opened_at + Duration::from_secs(5) + config.open_grace;
                 let disturbed = self.disturbed_at.is_some_and(|at| at >= record.opened_at);
-                let unanswered = record.answered.is_none_or(|(at, _)| at + HEALTHY_AFTER >= self.net.now);
+                let unanswered = record
+                    .answered
+                    .is_none_or(|(at, _)| at + HEALTHY_AFTER >= self.net.now);
                 (!in_time && (disturbed || unanswered)).then_some(LossCause::OpenTimedOut)
             }
             _ => None,
@@ -138,7 +153,10 @@ impl BundleSimulation {
     /// Whether a tunnel was closed for a non-resumable reason during the session's lifetime.
     fn had_permanent_close(&self, id: u64) -> bool {
         let since = self.sessions[&id].opened_at;
-        self.net.links.iter().any(|line| line.closed_permanently_at.is_some_and(|at| at >= since))
+        self.net
+            .links
+            .iter()
+            .any(|line| line.closed_permanently_at.is_some_and(|at| at >= since))
     }
 
     fn is_open_without_data(&self, side: usize, id: u64) -> bool {
@@ -149,8 +167,14 @@ impl BundleSimulation {
     /// Whether no tunnel was healthy for that side's resume timeout, less the time to detect the failure.
     fn outage_exceeded_resume_timeout(&self, side: usize) -> bool {
         let config = &self.net.hosts[side].config;
-        let wait = config.resume_timeout + if side == AGENT { AGENT_GRACE } else { Duration::ZERO };
+        let wait = config.resume_timeout
+            + if side == AGENT {
+                AGENT_GRACE
+            } else {
+                Duration::ZERO
+            };
         let detection_time = config.dead_timeout;
-        self.last_healthy_at.is_none_or(|at| self.net.now + detection_time >= at + wait)
+        self.last_healthy_at
+            .is_none_or(|at| self.net.now + detection_time >= at + wait)
     }
 }

@@ -51,7 +51,8 @@ impl Pipe {
     pub(super) fn push(&mut self, chunk: Bytes, now: Instant) {
         let earliest = self.in_flight.back().map_or(now, |(at, _)| *at);
         self.bytes += chunk.len();
-        self.in_flight.push_back((earliest.max(now + self.latency), chunk));
+        self.in_flight
+            .push_back((earliest.max(now + self.latency), chunk));
     }
 
     /// Lets only the first `count` bytes of the connection through.

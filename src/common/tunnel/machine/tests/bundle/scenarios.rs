@@ -49,19 +49,31 @@ fn zero_resume_timeout_drops_data_and_opens_that_a_stall_has_delayed() {
     let mut net = default_network();
     let link = net.connect(0);
     open_with_resume_timeout(&mut net, link, Duration::ZERO);
-    SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].stall());
+    SIDES
+        .into_iter()
+        .for_each(|writer| net.links[link].pipes[writer].stall());
     net.send(GATEWAY, 1, 0, REQUEST_LEN);
     net.open(link, 2);
     net.advance_time(5 * S);
     let now = net.now;
-    SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].unstall(now));
+    SIDES
+        .into_iter()
+        .for_each(|writer| net.links[link].pipes[writer].unstall(now));
     net.advance_time(10 * MS);
     assert_eq!(net.recv(AGENT, 1), RecvOutcome::Gone);
     assert_eq!(net.take_resets(GATEWAY), [ResetReason::TunnelLost]);
-    assert!(!net.hosts[AGENT].bundle.set_resume_timeout(2, Duration::ZERO));
+    assert!(
+        !net.hosts[AGENT]
+            .bundle
+            .set_resume_timeout(2, Duration::ZERO)
+    );
     net.advance_time(3 * S);
     net.open_and_accept(link, 3);
-    assert!(net.hosts[AGENT].bundle.set_resume_timeout(3, Duration::ZERO));
+    assert!(
+        net.hosts[AGENT]
+            .bundle
+            .set_resume_timeout(3, Duration::ZERO)
+    );
 }
 
 #[test]
@@ -72,7 +84,10 @@ fn session_resume_timeout_replaces_the_configured_one() {
         open_with_resume_timeout(&mut net, link, timeout);
         net.disconnect(link);
         net.advance_time(timeout - S);
-        assert_eq!(SIDES.map(|side| net.hosts[side].bundle.parked_count()), [1, 1]);
+        assert_eq!(
+            SIDES.map(|side| net.hosts[side].bundle.parked_count()),
+            [1, 1]
+        );
         net.advance_time(2 * S);
         assert_eq!(net.take_resets(GATEWAY), [ResetReason::TunnelLost]);
     }
@@ -84,13 +99,18 @@ fn lost_fins_are_retransmitted() {
         let mut net = default_network();
         let link = net.connect(0);
         open_and_deliver_request(&mut net, link);
-        SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].stall());
+        SIDES
+            .into_iter()
+            .for_each(|writer| net.links[link].pipes[writer].stall());
         for side in [first, 1 - first] {
             net.finish(side, 1);
             net.run_until_idle();
         }
         net.disconnect(link);
-        assert_eq!(SIDES.map(|side| net.hosts[side].bundle.parked_count()), [1, 1]);
+        assert_eq!(
+            SIDES.map(|side| net.hosts[side].bundle.parked_count()),
+            [1, 1]
+        );
         net.connect(1);
         for side in SIDES {
             assert_eq!(net.recv(side, 1), RecvOutcome::Finished);
@@ -117,7 +137,11 @@ fn lost_fin_of_released_session_is_retransmitted() {
         net.run_until_idle();
         net.disconnect(link);
         net.connect(1);
-        assert_eq!(net.recv(1 - last, 1), RecvOutcome::Finished, "side {last}'s fin arrives without a reset");
+        assert_eq!(
+            net.recv(1 - last, 1),
+            RecvOutcome::Finished,
+            "side {last}'s fin arrives without a reset"
+        );
         assert_eq!(net.take_resets(1 - last), []);
         net.release(1 - last, 1);
         net.run_until_idle();
@@ -147,7 +171,12 @@ fn lost_final_credit_does_not_reset_session() {
             assert_eq!(net.read(1 - misses, 1).len(), RESPONSE_LEN);
             net.release(1 - misses, 1);
             net.run_until_idle();
-            let count = |side: usize| net.leaked_resources(side).get("sessions").copied().unwrap_or(0);
+            let count = |side: usize| {
+                net.leaked_resources(side)
+                    .get("sessions")
+                    .copied()
+                    .unwrap_or(0)
+            };
             assert_eq!((count(misses), count(1 - misses)), (1, 0));
             net.disconnect(link);
             net.connect(1);
@@ -156,7 +185,11 @@ fn lost_final_credit_does_not_reset_session() {
                 net.close(misses, 1, CloseReason::Shutdown);
                 net.run_until_idle();
                 assert_eq!(net.take_resets(misses), []);
-                assert_eq!(net.recv(misses, 1), RecvOutcome::Finished, "the end can still be read");
+                assert_eq!(
+                    net.recv(misses, 1),
+                    RecvOutcome::Finished,
+                    "the end can still be read"
+                );
                 net.release(misses, 1);
             }
             net.assert_no_leaks();
@@ -176,7 +209,9 @@ fn lost_open_ack_is_resolved_on_resume() {
         if accepted {
             net.hosts[AGENT].bundle.accept(1);
         } else {
-            net.hosts[AGENT].bundle.reject(1, OpenResult::Refused, "nobody listens");
+            net.hosts[AGENT]
+                .bundle
+                .reject(1, OpenResult::Refused, "nobody listens");
         }
         net.run_until_idle();
         net.disconnect(link);
@@ -184,18 +219,31 @@ fn lost_open_ack_is_resolved_on_resume() {
         net.connect(1);
         let events = net.take_events(GATEWAY);
         if accepted {
-            assert!(
-                events
-                    .iter()
-                    .any(|event| matches!(event, TunnelEvent::Opened { result: OpenResult::Ok, .. }))
-            );
+            assert!(events.iter().any(|event| matches!(
+                event,
+                TunnelEvent::Opened {
+                    result: OpenResult::Ok,
+                    ..
+                }
+            )));
             assert_eq!(net.read(AGENT, 1).len(), REQUEST_LEN);
         } else {
             let unknown = |event: &TunnelEvent| {
-                matches!(event, TunnelEvent::Reset { reason: ResetReason::Unknown, .. })
+                matches!(
+                    event,
+                    TunnelEvent::Reset {
+                        reason: ResetReason::Unknown,
+                        ..
+                    }
+                )
             };
             assert!(events.iter().any(unknown), "{events:?}");
-            assert!(!events.iter().any(|event| matches!(event, TunnelEvent::Opened { .. })), "{events:?}");
+            assert!(
+                !events
+                    .iter()
+                    .any(|event| matches!(event, TunnelEvent::Opened { .. })),
+                "{events:?}"
+            );
         }
         net.release(GATEWAY, 1);
         net.run_until_idle();
@@ -217,7 +265,11 @@ fn open_without_data_fails_unless_spare_tunnel_exists() {
         net.run_until_idle();
         net.events.clear();
         net.disconnect(link);
-        let lost: &[ResetReason] = if spare { &[] } else { &[ResetReason::TunnelLost] };
+        let lost: &[ResetReason] = if spare {
+            &[]
+        } else {
+            &[ResetReason::TunnelLost]
+        };
         assert_eq!(net.take_resets(GATEWAY), lost);
         if !spare {
             net.connect(1);
@@ -225,7 +277,10 @@ fn open_without_data_fails_unless_spare_tunnel_exists() {
         }
         net.hosts[AGENT].bundle.accept(1);
         net.run_until_idle();
-        let opened = net.take_events(GATEWAY).iter().any(|event| matches!(event, TunnelEvent::Opened { .. }));
+        let opened = net
+            .take_events(GATEWAY)
+            .iter()
+            .any(|event| matches!(event, TunnelEvent::Opened { .. }));
         assert_eq!(opened, spare);
     }
 }
@@ -238,13 +293,18 @@ fn sessions_migrate_off_suspect_tunnel() {
     net.open_and_accept(silent, 1);
     net.advance_time(10 * S);
     net.events.clear();
-    SIDES.into_iter().for_each(|writer| net.links[silent].pipes[writer].stall());
+    SIDES
+        .into_iter()
+        .for_each(|writer| net.links[silent].pipes[writer].stall());
     // The last frame arrived less than one ping interval ago.
     let since = net.now;
     net.send(GATEWAY, 1, 0, REQUEST_LEN);
     let mut read = Vec::new();
     while read.len() < REQUEST_LEN {
-        assert!(net.now < since + 4 * S + 100 * MS, "the session did not migrate");
+        assert!(
+            net.now < since + 4 * S + 100 * MS,
+            "the session did not migrate"
+        );
         net.advance_time(10 * MS);
         read.extend(net.read(AGENT, 1));
     }
@@ -260,11 +320,18 @@ fn sole_suspect_tunnel_keeps_its_sessions() {
     let mut net = default_network();
     let link = net.connect(0);
     net.open_and_accept(link, 1);
-    SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].stall());
+    SIDES
+        .into_iter()
+        .for_each(|writer| net.links[link].pipes[writer].stall());
     net.advance_time(6 * S);
     let key = net.key(GATEWAY, link).unwrap();
-    assert_eq!(net.hosts[GATEWAY].bundle.tunnel(key).unwrap().liveness(), Liveness::Suspect);
-    SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].unstall(net.now));
+    assert_eq!(
+        net.hosts[GATEWAY].bundle.tunnel(key).unwrap().liveness(),
+        Liveness::Suspect
+    );
+    SIDES
+        .into_iter()
+        .for_each(|writer| net.links[link].pipes[writer].unstall(net.now));
     net.send(GATEWAY, 1, 0, REQUEST_LEN);
     net.run_until_idle();
     assert_eq!(net.read(AGENT, 1).len(), REQUEST_LEN);
@@ -278,15 +345,29 @@ fn sessions_are_not_parked_while_a_tunnel_remains() {
     let links = [net.connect(0), net.connect(1)];
     net.open_and_accept(links[0], 1);
     for link in links {
-        SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].stall());
+        SIDES
+            .into_iter()
+            .for_each(|writer| net.links[link].pipes[writer].stall());
     }
     net.advance_time(5 * S);
     for side in SIDES {
-        assert_eq!(net.hosts[side].bundle.tunnels().filter(|(_, tunnel)| tunnel.is_ready()).count(), 1);
-        assert_eq!(net.hosts[side].bundle.parked_count(), usize::from(side == AGENT));
+        assert_eq!(
+            net.hosts[side]
+                .bundle
+                .tunnels()
+                .filter(|(_, tunnel)| tunnel.is_ready())
+                .count(),
+            1
+        );
+        assert_eq!(
+            net.hosts[side].bundle.parked_count(),
+            usize::from(side == AGENT)
+        );
     }
     for link in links {
-        SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].unstall(net.now));
+        SIDES
+            .into_iter()
+            .for_each(|writer| net.links[link].pipes[writer].unstall(net.now));
     }
     net.send(GATEWAY, 1, 0, REQUEST_LEN);
     net.advance_time(S);
@@ -303,11 +384,17 @@ fn lost_abandon_is_repeated_on_next_tunnel() {
     net.break_link(first, [Some(Duration::ZERO), None]);
     net.run_until_idle();
     let second = net.connect_gateway_side_only(1);
-    net.hosts[GATEWAY].bundle.reset(2, ResetReason::CallerDisconnected, "gone");
+    net.hosts[GATEWAY]
+        .bundle
+        .reset(2, ResetReason::CallerDisconnected, "gone");
     net.disconnect(second);
     net.events.clear();
     net.connect(2);
-    assert_eq!(net.take_resets(AGENT), [ResetReason::Unknown], "session 2, at once");
+    assert_eq!(
+        net.take_resets(AGENT),
+        [ResetReason::Unknown],
+        "session 2, at once"
+    );
     net.send(GATEWAY, 1, 0, REQUEST_LEN);
     net.run_until_idle();
     assert_eq!(net.read(AGENT, 1).len(), REQUEST_LEN);
@@ -321,15 +408,35 @@ fn tunnel_abandoned_before_joining_closes_immediately() {
     net.run_until_idle();
     net.open(late, 1);
     net.run_until_idle();
-    net.with_tunnel(GATEWAY, late, |tunnel| tunnel.handle_connection_lost("reset"));
+    net.with_tunnel(GATEWAY, late, |tunnel| {
+        tunnel.handle_connection_lost("reset")
+    });
     net.run_until_idle();
     let events = net.take_events(GATEWAY);
-    let is_not_received =
-        |event: &TunnelEvent| matches!(event, TunnelEvent::Opened { result: OpenResult::Internal, .. });
-    assert!(events.iter().any(is_not_received), "the open can be retried on another agent: {events:?}");
-    assert!(!events.iter().any(|event| matches!(event, TunnelEvent::Reset { .. })), "{events:?}");
+    let is_not_received = |event: &TunnelEvent| {
+        matches!(
+            event,
+            TunnelEvent::Opened {
+                result: OpenResult::Internal,
+                ..
+            }
+        )
+    };
+    assert!(
+        events.iter().any(is_not_received),
+        "the open can be retried on another agent: {events:?}"
+    );
+    assert!(
+        !events
+            .iter()
+            .any(|event| matches!(event, TunnelEvent::Reset { .. })),
+        "{events:?}"
+    );
     net.advance_time(2 * S);
-    let offered = net.take_events(AGENT).iter().any(|event| matches!(event, TunnelEvent::Incoming { .. }));
+    let offered = net
+        .take_events(AGENT)
+        .iter()
+        .any(|event| matches!(event, TunnelEvent::Incoming { .. }));
     assert!(!offered && net.key(AGENT, late).is_none());
 }
 
@@ -341,13 +448,19 @@ fn reset_of_parked_session_reaches_peer() {
         net.open_and_accept(link, 1);
         net.open_and_accept(link, 2);
         net.disconnect(link);
-        net.hosts[side].bundle.reset(1, ResetReason::Internal, "unwanted");
+        net.hosts[side]
+            .bundle
+            .reset(1, ResetReason::Internal, "unwanted");
         net.release(side, 1);
         net.connect(1);
         assert_eq!(net.take_resets(1 - side), [ResetReason::Unknown]);
         net.send(GATEWAY, 2, 0, REQUEST_LEN);
         net.run_until_idle();
-        assert_eq!(net.read(AGENT, 2).len(), REQUEST_LEN, "the other session continues");
+        assert_eq!(
+            net.read(AGENT, 2).len(),
+            REQUEST_LEN,
+            "the other session continues"
+        );
         net.release(1 - side, 1);
         SIDES.into_iter().for_each(|side| net.release(side, 2));
         net.run_until_idle();
@@ -357,7 +470,10 @@ fn reset_of_parked_session_reaches_peer() {
 
 #[test]
 fn window_drained_while_parked_reopens_on_resume() {
-    let config = || Config { initial_window: 5000, ..Config::default() };
+    let config = || Config {
+        initial_window: 5000,
+        ..Config::default()
+    };
     for writer in SIDES {
         let mut net = SimNetwork::deterministic(config(), config());
         let link = net.connect(0);
@@ -394,7 +510,9 @@ fn resume_point_that_frees_the_send_queue_wakes_the_writer() {
         net.advance_time(S);
         let events = net.take_events(writer);
         assert!(
-            events.iter().any(|event| matches!(event, TunnelEvent::Writable { session: 1 })),
+            events
+                .iter()
+                .any(|event| matches!(event, TunnelEvent::Writable { session: 1 })),
             "{events:?}"
         );
     }
@@ -418,7 +536,10 @@ fn sessions_resume_after_unknown_close_reason() {
 
 #[test]
 fn zero_resume_timeout_resets_sessions_with_tunnel() {
-    let config = || Config { resume_timeout: Duration::ZERO, ..Config::default() };
+    let config = || Config {
+        resume_timeout: Duration::ZERO,
+        ..Config::default()
+    };
     let mut net = SimNetwork::deterministic(config(), config());
     let link = net.connect(0);
     let _ = net.connect(1);
@@ -441,9 +562,16 @@ fn parked_sessions_expire_after_resume_timeout() {
     net.advance_time(29 * S);
     assert_eq!(net.take_resets(GATEWAY), []);
     net.advance_time(2 * S);
-    assert_eq!((net.take_resets(GATEWAY), net.take_resets(AGENT)), (vec![ResetReason::TunnelLost], vec![]));
+    assert_eq!(
+        (net.take_resets(GATEWAY), net.take_resets(AGENT)),
+        (vec![ResetReason::TunnelLost], vec![])
+    );
     net.advance_time(5 * S);
-    assert_eq!(net.take_resets(AGENT), [ResetReason::TunnelLost], "the agent waits longer than the gateway");
+    assert_eq!(
+        net.take_resets(AGENT),
+        [ResetReason::TunnelLost],
+        "the agent waits longer than the gateway"
+    );
     SIDES.into_iter().for_each(|side| net.release(side, 1));
     net.assert_no_leaks();
 }
@@ -456,11 +584,21 @@ fn closed_tunnel_is_retained_until_driver_stops() {
     let key = net.key(GATEWAY, link).unwrap();
     net.close(GATEWAY, link, CloseReason::Shutdown);
     net.release(GATEWAY, 1);
-    assert!(net.hosts[GATEWAY].bundle.tunnel(key).is_some(), "its close frame is unsent");
+    assert!(
+        net.hosts[GATEWAY].bundle.tunnel(key).is_some(),
+        "its close frame is unsent"
+    );
     net.run_until_idle();
     let events = net.take_events(AGENT);
     let closed = |event: &TunnelEvent| {
-        matches!(event, TunnelEvent::Closed { reason: CloseReason::Shutdown, by_peer: true, .. })
+        matches!(
+            event,
+            TunnelEvent::Closed {
+                reason: CloseReason::Shutdown,
+                by_peer: true,
+                ..
+            }
+        )
     };
     assert!(events.iter().any(closed), "{events:?}");
     assert!(net.hosts[GATEWAY].bundle.tunnel(key).is_none());
@@ -475,12 +613,22 @@ fn late_resume_on_abandoned_tunnel_is_ignored() {
         let [first, second, third] = [0, 1, 2].map(|slot| net.connect(slot));
         net.open_and_accept(first, 1);
         net.links[second].pipes[GATEWAY].stall();
-        net.with_tunnel(GATEWAY, first, |tunnel| tunnel.handle_connection_lost("reset"));
-        assert_eq!(net.hosts[GATEWAY].bundle.tunnel_of(1), net.key(GATEWAY, second));
+        net.with_tunnel(GATEWAY, first, |tunnel| {
+            tunnel.handle_connection_lost("reset")
+        });
+        assert_eq!(
+            net.hosts[GATEWAY].bundle.tunnel_of(1),
+            net.key(GATEWAY, second)
+        );
         net.run_round();
         net.links[third].pipes[GATEWAY].stall_after(delivered_bytes);
-        net.with_tunnel(GATEWAY, second, |tunnel| tunnel.handle_connection_lost("reset"));
-        assert_eq!(net.hosts[GATEWAY].bundle.tunnel_of(1), net.key(GATEWAY, third));
+        net.with_tunnel(GATEWAY, second, |tunnel| {
+            tunnel.handle_connection_lost("reset")
+        });
+        assert_eq!(
+            net.hosts[GATEWAY].bundle.tunnel_of(1),
+            net.key(GATEWAY, third)
+        );
         net.run_until_idle();
         net.links[second].pipes[GATEWAY].unstall(net.now);
         net.run_until_idle();
@@ -494,7 +642,11 @@ fn late_resume_on_abandoned_tunnel_is_ignored() {
             (REQUEST_LEN, RESPONSE_LEN),
             "after {delivered_bytes}"
         );
-        assert_eq!(net.hosts[AGENT].bundle.tunnel_of(1), net.key(AGENT, third), "after {delivered_bytes}");
+        assert_eq!(
+            net.hosts[AGENT].bundle.tunnel_of(1),
+            net.key(AGENT, third),
+            "after {delivered_bytes}"
+        );
     }
 }
 
@@ -514,7 +666,11 @@ fn sessions_do_not_resume_after_agent_shutdown() {
     net.events.clear();
     net.connect(1);
     assert_eq!(net.take_resets(GATEWAY), [ResetReason::Unknown]);
-    assert_eq!(net.read(AGENT, 1).len(), REQUEST_LEN, "fully received data stays readable");
+    assert_eq!(
+        net.read(AGENT, 1).len(),
+        REQUEST_LEN,
+        "fully received data stays readable"
+    );
     assert_eq!(net.recv(AGENT, 1), RecvOutcome::Finished);
     SIDES.into_iter().for_each(|side| net.release(side, 1));
     net.assert_no_leaks();
@@ -539,7 +695,9 @@ fn unaccepted_session_is_reset_with_its_tunnel() {
         }
         assert_eq!(net.take_resets(AGENT), [ResetReason::TunnelLost]);
         assert_eq!(net.recv(AGENT, 1), RecvOutcome::Gone);
-        net.hosts[AGENT].bundle.reject(1, OpenResult::Refused, "too late");
+        net.hosts[AGENT]
+            .bundle
+            .reject(1, OpenResult::Refused, "too late");
         net.release(GATEWAY, 1);
         net.assert_no_leaks();
     }

@@ -55,7 +55,10 @@ impl AppView {
 
 impl SessionRecord {
     pub(super) fn new(id: u64, opened_at: Instant) -> Self {
-        let gateway = AppView { held: true, ..AppView::default() };
+        let gateway = AppView {
+            held: true,
+            ..AppView::default()
+        };
         let views = [gateway, AppView::default()];
         Self {
             id,
@@ -93,7 +96,10 @@ pub(super) fn pattern(id: u64, writer: usize, offset: u64, len: usize) -> Bytes 
         Bytes::from([once.clone(), once].concat())
     });
     assert!(len <= PERIOD);
-    let start = id.wrapping_mul(7919).wrapping_add(writer as u64 * 13_001).wrapping_add(offset);
+    let start = id
+        .wrapping_mul(7919)
+        .wrapping_add(writer as u64 * 13_001)
+        .wrapping_add(offset);
     let start = (start % PERIOD as u64) as usize;
     NOISE.slice(start..start + len)
 }

@@ -36,7 +36,10 @@ fn sessions_survive_random_tunnel_failures() {
         let runs: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
         let mut sum = RunStats::default();
         for run in runs {
-            sum.add(&run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            sum.add(
+                &run.join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            );
         }
         sum
     });
@@ -44,9 +47,18 @@ fn sessions_survive_random_tunnel_failures() {
     // A run that loses every session would pass all other checks.
     if count >= 1000 {
         let lost = |cause| stats.losses.get(&cause).copied().unwrap_or(0);
-        assert!(stats.opened > 6 * count && stats.resumed > count, "enough activity: {stats:?}");
-        assert!(stats.completed * 2 > stats.opened, "most sessions complete: {stats:?}");
-        assert!(lost(LossCause::Expired) * 20 < stats.opened, "few parked sessions expire: {stats:?}");
+        assert!(
+            stats.opened > 6 * count && stats.resumed > count,
+            "enough activity: {stats:?}"
+        );
+        assert!(
+            stats.completed * 2 > stats.opened,
+            "most sessions complete: {stats:?}"
+        );
+        assert!(
+            lost(LossCause::Expired) * 20 < stats.opened,
+            "few parked sessions expire: {stats:?}"
+        );
         let opens = [
             LossCause::OpenWithoutData,
             LossCause::OpenNotReceived,
@@ -54,7 +66,10 @@ fn sessions_survive_random_tunnel_failures() {
             LossCause::Busy,
         ]
         .map(lost);
-        assert!(opens.iter().sum::<u64>() * 3 < stats.opened, "most opens are answered: {stats:?}");
+        assert!(
+            opens.iter().sum::<u64>() * 3 < stats.opened,
+            "most opens are answered: {stats:?}"
+        );
         assert!(opens.iter().all(|count| *count > 0), "{stats:?}");
     }
 }
@@ -62,13 +77,22 @@ fn sessions_survive_random_tunnel_failures() {
 #[test]
 fn simulation_is_deterministic() {
     for seed in 7..12 {
-        assert_eq!(BundleSimulation::new(seed).run(), BundleSimulation::new(seed).run(), "seed {seed}");
+        assert_eq!(
+            BundleSimulation::new(seed).run(),
+            BundleSimulation::new(seed).run(),
+            "seed {seed}"
+        );
     }
 }
 
 fn seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("WARREN_SEEDS") else { return SEEDS };
-    let number = |text: &str| text.parse::<u64>().expect("WARREN_SEEDS is from..to or one seed");
+    let Ok(text) = std::env::var("WARREN_SEEDS") else {
+        return SEEDS;
+    };
+    let number = |text: &str| {
+        text.parse::<u64>()
+            .expect("WARREN_SEEDS is from..to or one seed")
+    };
     match text.split_once("..") {
         Some((from, to)) => number(from)..number(to),
         None => number(&text)..number(&text) + 1,

@@ -54,7 +54,11 @@ impl BundleSimulation {
             max_window: 100_000,
             max_frame: rng.random_range(1024..20_000),
             max_send_queue: rng.random_range(2000..50_000),
-            budget: if has_tight_limits { rng.random_range(20_000..200_000) } else { 64 << 20 },
+            budget: if has_tight_limits {
+                rng.random_range(20_000..200_000)
+            } else {
+                64 << 20
+            },
             max_sessions: if has_tight_limits { 6 } else { 1000 },
             ..Config::default()
         };
@@ -177,15 +181,23 @@ impl BundleSimulation {
     fn record_network_health(&mut self) {
         let now = self.net.now;
         let links = 0..self.net.links.len();
-        if links.clone().any(|link| self.net.is_healthy(link, HEALTHY_AFTER)) {
+        if links
+            .clone()
+            .any(|link| self.net.is_healthy(link, HEALTHY_AFTER))
+        {
             self.last_healthy_at = Some(now);
         }
         let is_impaired = |link: usize| {
             let held = SIDES.map(|side| self.net.is_attached(side, link));
-            let flows = !self.net.links[link].pipes.iter().any(|pipe| pipe.is_impaired());
+            let flows = !self.net.links[link]
+                .pipes
+                .iter()
+                .any(|pipe| pipe.is_impaired());
             held[0] != held[1] || (held[0] && !flows)
         };
-        let none_flows = !links.clone().any(|link| self.net.is_healthy(link, Duration::ZERO));
+        let none_flows = !links
+            .clone()
+            .any(|link| self.net.is_healthy(link, Duration::ZERO));
         if none_flows || links.into_iter().any(is_impaired) {
             self.disturbed_at = Some(now);
         }
@@ -200,7 +212,8 @@ impl BundleSimulation {
         self.disturbed_at = Some(self.net.now);
         let link = links[self.rng.random_range(0..links.len())];
         let later = |rng: &mut StdRng| {
-            let ms = [0, 0, rng.random_range(0..300), rng.random_range(0..9000)][rng.random_range(0..4)];
+            let ms =
+                [0, 0, rng.random_range(0..300), rng.random_range(0..9000)][rng.random_range(0..4)];
             Some(Duration::from_millis(ms)).filter(|_| rng.random_bool(0.8))
         };
         match self.rng.random_range(0..20) {
@@ -209,7 +222,8 @@ impl BundleSimulation {
                 self.net.break_link(link, detected_after);
             }
             8..14 => {
-                let heals = self.net.now + Duration::from_millis(self.rng.random_range(100..12_000));
+                let heals =
+                    self.net.now + Duration::from_millis(self.rng.random_range(100..12_000));
                 let writers = [0..1, 1..2, 0..2][self.rng.random_range(0..3)].clone();
                 for writer in writers {
                     self.net.links[link].pipes[writer].stall();
@@ -217,7 +231,11 @@ impl BundleSimulation {
                 }
             }
             14..18 => {
-                let resumable = [CloseReason::ConnectionLost, CloseReason::Fenced, CloseReason::Recycled];
+                let resumable = [
+                    CloseReason::ConnectionLost,
+                    CloseReason::Fenced,
+                    CloseReason::Recycled,
+                ];
                 let reason = if self.rng.random_bool(0.8) {
                     resumable[self.rng.random_range(0..3)]
                 } else {
@@ -265,7 +283,9 @@ impl BundleSimulation {
         self.stall_ends.values_mut().for_each(|at| *at = now);
         for _ in 0..2000 {
             for side in SIDES {
-                self.usable_sessions(side).into_iter().for_each(|id| self.finish_session(side, id));
+                self.usable_sessions(side)
+                    .into_iter()
+                    .for_each(|id| self.finish_session(side, id));
             }
             self.read_all();
             self.advance_time(100 * MS);
@@ -281,7 +301,9 @@ impl BundleSimulation {
     fn read_all(&mut self) {
         for side in SIDES {
             for id in self.usable_sessions(side) {
-                while !self.sessions[&id].views[side].read_blocked && self.read(side, id, usize::MAX) {}
+                while !self.sessions[&id].views[side].read_blocked
+                    && self.read(side, id, usize::MAX)
+                {}
             }
         }
         self.process_events();
@@ -315,14 +337,21 @@ impl BundleSimulation {
             let now = self.net.now;
             self.net.hosts[side].bundle.handle_peer_restart(now);
             self.net.collect_parked_events(side);
-            assert_eq!(self.net.hosts[side].bundle.parked_count(), 0, "seed {} side {side}", self.seed);
+            assert_eq!(
+                self.net.hosts[side].bundle.parked_count(),
+                0,
+                "seed {} side {side}",
+                self.seed
+            );
         }
         self.advance_time(2000 * MS);
         self.read_all();
     }
 
     fn is_anything_held(&self) -> bool {
-        self.sessions.values().any(|record| record.views.iter().any(|view| view.held))
+        self.sessions
+            .values()
+            .any(|record| record.views.iter().any(|view| view.held))
     }
 
     /// Asserts that every session either completed or was aborted, and that neither process leaked anything.
@@ -335,10 +364,20 @@ impl BundleSimulation {
                 "seed {seed}: neither complete nor aborted\n{record:#?}"
             );
             let waits = record.views.iter().any(|view| view.write_blocked);
-            assert!(!is_complete || !waits, "seed {seed}: a writer was never woken\n{record:#?}");
-            assert!(record.views.iter().all(|view| !view.held), "seed {seed}: never released\n{record:#?}");
+            assert!(
+                !is_complete || !waits,
+                "seed {seed}: a writer was never woken\n{record:#?}"
+            );
+            assert!(
+                record.views.iter().all(|view| !view.held),
+                "seed {seed}: never released\n{record:#?}"
+            );
             let silent = !record.lost_before_data || record.views[AGENT].read == 0;
-            assert!(silent, "seed {seed} session {}: delivered though lost", record.id);
+            assert!(
+                silent,
+                "seed {seed} session {}: delivered though lost",
+                record.id
+            );
             self.stats.completed += u64::from(is_complete);
         }
         for side in SIDES {
